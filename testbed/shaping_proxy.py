@@ -21,7 +21,6 @@ class _Direction:
     """One direction of a link. All connections share its bandwidth, in the order in which their chunks arrive."""
 
     def __init__(self, bits_per_second: float, delay_seconds: float) -> None:
-        self.num_bytes = 0
         self._bits_per_second = bits_per_second
         self._delay_seconds = delay_seconds
         self._free_at = 0.0
@@ -33,7 +32,6 @@ class _Direction:
         delivery = asyncio.create_task(_deliver(in_transit, sink))
         with suppress(OSError):
             while data := await source.read(_CHUNK_BYTES):
-                self.num_bytes += len(data)
                 self._free_at = max(self._free_at, loop.time()) + 8 * len(data) / self._bits_per_second
                 in_transit.put_nowait((self._free_at + self._delay_seconds, data))
                 await asyncio.sleep(self._free_at - _QUEUE_SECONDS - loop.time())
@@ -85,11 +83,6 @@ class ShapingProxy:
         self._thread.join()
         self._server.close()
         self._runner.close()
-
-    @property
-    def sent(self) -> int:
-        """The bytes that all clients have sent."""
-        return self._up.num_bytes
 
     async def _connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(OSError, asyncio.CancelledError):

@@ -9,7 +9,7 @@ streamed layers. The share of a round is calculated from the measured step, and 
 its times for the updates and the record.
 
 The run `control` has no links, and shows what this machine's CPU costs. The quote assumes that a stage keeps every
-forward pass until its backward pass. In the run `repeats`, it keeps only those that it has planned memory for, and
+forward pass until its backward pass. In the run `recompute`, it keeps only those that it has planned memory for, and
 sleeps again for the others. That time counts as neither busy nor computing.
 """
 
@@ -51,7 +51,7 @@ STAGES: Final = 5
 STEP_TOKENS: Final = 163_840
 WIDTH: Final = CONFIGS["8B"]["hidden_size"]
 HOME_PC: Final = MACHINES["24gb"].model_copy(update={"host_bytes": 16 * 10**9, "round_trip_ms": 50})
-RUNS: Final = ("links", "repeats", "control")
+RUNS: Final = ("links", "recompute", "control")
 _REPLICAS: Final = 6
 """The quoted job has 30 workers. The verifier's time for a record grows with their number."""
 _RELAY_GB: Final = 200
@@ -68,7 +68,7 @@ def plan_quote(channels: int) -> JobPlan:
     return plan_job(replace(request, market=replace(request.market, caps=caps)))
 
 
-def pass_seconds(workload: JobWorkload) -> float:
+def all_passes_seconds(workload: JobWorkload) -> float:
     """Return the time of all passes of a step. A streamed stage copies its layers while it computes."""
     return max(workload.compute_seconds, loading_seconds(workload.stepping.streaming))
 
@@ -94,7 +94,7 @@ def make_stand_in(quoted: JobSpec, channels: int) -> JobSpec:
 def list_pace_flags(workload: JobWorkload) -> list[str]:
     """Return the flags that make `paced_stage` as slow as the quote's largest stage."""
     stepping = workload.stepping
-    microbatch_seconds = pass_seconds(workload) / workload.spec.training.num_microbatches
+    microbatch_seconds = all_passes_seconds(workload) / workload.spec.training.num_microbatches
     forward = microbatch_seconds / stepping.num_passes
     return [
         f"--forward={forward}",
@@ -108,7 +108,7 @@ def time_steps(plan: JobPlan, channels: int, *, num_steps: int, run: str) -> lis
     """Run the stand-in of a job, and return the seconds of its first steps. `run` is one of `RUNS`."""
     spec, worker = make_stand_in(plan.spec, channels), plan.workload.worker
     has_links = run != "control"
-    flags = list_pace_flags(plan.workload) + (["--repeats"] if run == "repeats" else [])
+    flags = list_pace_flags(plan.workload) + (["--recompute"] if run == "recompute" else [])
     port = find_free_port()
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -157,7 +157,7 @@ def list_shares(plan: JobPlan, step_seconds: float) -> list[str]:
     """Return the shares of a step in which a stage is busy and in which it computes, and the latter of a round."""
     workload, rounds = plan.workload, plan.spec.rounds
     optimizer = workload.stepping.inner_seconds()
-    busy, computing = pass_seconds(workload) + optimizer, workload.compute_seconds + optimizer
+    busy, computing = all_passes_seconds(workload) + optimizer, workload.compute_seconds + optimizer
     round_seconds = rounds.steps * step_seconds + workload.exchange_seconds + workload.record_seconds(_REPLICAS)
     shares = busy / step_seconds, computing / step_seconds, rounds.steps * computing / round_seconds
     return [f"{share:.1%}" for share in shares]

@@ -21,7 +21,7 @@ from torch import Tensor
 from sentinel_market.engine.compute.device import Devices
 from sentinel_market.engine.config.boundaries import Shape
 from sentinel_market.engine.config.training import TrainingConfig
-from sentinel_market.engine.steps.pipeline import boundary_shape, max_in_flight
+from sentinel_market.engine.steps.pipeline import boundary_shape, planned_in_flight
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.values.batches import Batch, Microbatch
 from sentinel_market.engine.values.gradient import MicrobatchOutput
@@ -47,14 +47,16 @@ def _mark_step() -> None:
     print(f"{STEP_MARK}{time.monotonic()}", flush=True)
 
 
-def make_trainer(*, forward: float, backward: float, optimizer: float, group: int, repeats: bool) -> type[StageTrainer]:
+def make_trainer(
+    *, forward: float, backward: float, optimizer: float, group: int, recompute: bool
+) -> type[StageTrainer]:
     """Return a stage that computes only its trials and its qualifying step.
 
     Args:
         forward, backward: The seconds of each pass of one microbatch.
         optimizer: The seconds of the inner optimizer in a step.
         group: The microbatches that run together.
-        repeats: Whether a forward pass beyond `max_in_flight` runs twice, as in a streamed stage without spare memory.
+        recompute: Whether the forward passes beyond `planned_in_flight` run twice, as without spare memory.
     """
     is_kept: deque[bool] = deque()  # One item for each group that awaits its backward pass.
 
@@ -76,7 +78,7 @@ def make_trainer(*, forward: float, backward: float, optimizer: float, group: in
             elif microbatches[0].output_gradient is None:
                 seconds, output = forward, MicrobatchOutput(activation=noise)
                 is_kept.append(
-                    not repeats or (sum(is_kept) + 1) * group <= max_in_flight(self.stage, self.num_stages, group)
+                    not recompute or (sum(is_kept) + 1) * group <= planned_in_flight(self.stage, self.num_stages, group)
                 )
             else:
                 seconds = backward if is_kept.popleft() else forward + backward
@@ -123,7 +125,7 @@ def main() -> None:
     parser.add_argument("--backward", type=float, default=0.0, help="the seconds of its backward pass")
     parser.add_argument("--optimizer", type=float, default=0.0, help="the seconds of the optimizer in a step")
     parser.add_argument("--group", type=int, default=1, help="the microbatches that run together")
-    parser.add_argument("--repeats", action="store_true", help="repeat the forward passes that a stage cannot keep")
+    parser.add_argument("--recompute", action="store_true", help="repeat the forward passes that a stage cannot keep")
     serve(**vars(parser.parse_args()))
 
 

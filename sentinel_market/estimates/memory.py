@@ -36,7 +36,7 @@ from sentinel_market.engine.models.layout import (
 )
 from sentinel_market.engine.models.quantization import quantized_bytes
 from sentinel_market.engine.models.quantized_files import get_quantized_parameters
-from sentinel_market.engine.steps.pipeline import max_in_flight
+from sentinel_market.engine.steps.pipeline import planned_in_flight
 
 PROGRAM_BYTES: Final = 500 << 20
 """The memory that Python takes with torch and transformers loaded."""
@@ -86,9 +86,9 @@ _HEAD_COPIES: Final = 4
 # While a layer computes, the device holds this many tensors of its size: two layers in fp32 with their optimizer
 # state, the gradient so far, and a microbatch's gradient. Only an update's first step prefetches a layer in fp32.
 _LAYER_COPIES: Final = {"muon": 6, "adamw": 7}
-# A pipeline stage needs fewer beside its gradient: two layers, and a microbatch's gradient.
+# Beside its gradient, a pipeline stage holds this many tensors of a layer's size: two layers and a partial gradient.
 _PIPELINE_LAYER_COPIES: Final = 3
-# Its embedding needs this many tensors of its size: the weights with their codes, or a microbatch's gradient.
+# The first stage's embedding needs this many tensors of its size: the weights and codes, or a partial gradient.
 _EMBEDDING_COPIES: Final = 2
 # A worker holds this many groups of boundary tensors in fp32, while it decodes, computes and encodes them.
 _DECODED_GROUPS: Final = 12
@@ -226,7 +226,7 @@ def offloaded_device_bytes(spec: TrainSpec, stage: int, device_type: str) -> int
     """Return the device memory of a stage that streams its trained layers, without the runtime."""
     model, stages, group = spec.model, spec.parallelism.stages, offloaded_group(spec)
     table = _FLOAT_BYTES * model.vocab_size * model.dim
-    layer = _FLOAT_BYTES * (model.layer_trained + model.boundary_size)
+    layer = _FLOAT_BYTES * (model.layer_trained + model.boundary_params)
     computing = max(2 * _layer_bytes(spec, spec.training.precision), _stepping_bytes(spec))
     if stages == 1:
         # The gradient of a tied table waits for the backward pass of the embedding.
@@ -236,16 +236,16 @@ def offloaded_device_bytes(spec: TrainSpec, stage: int, device_type: str) -> int
 
     held = _vector_bytes(spec, stage) + _group_state_bytes(spec, group, _GROUP_STATE_COPIES)
     peak = _PIPELINE_LAYER_COPIES * layer + computing
-    if stage in (0, stages - 1) and not model.table_size:
+    if stage in (0, stages - 1) and not model.trained_table_params:
         held += table  # A frozen table stays on the device.
     if stage == 0:
-        peak = max(peak, _EMBEDDING_COPIES * _FLOAT_BYTES * model.table_size)
+        peak = max(peak, _EMBEDDING_COPIES * _FLOAT_BYTES * model.trained_table_params)
     elif stage == stages - 1:  # `held` has one copy of the head already.
         peak = max(peak, (_HEAD_COPIES - 1) * table + _logit_bytes(spec))
     peak += _workspace_bytes(spec, device_type)
     if stage == stages - 1 and spec.compute_class.is_portable:
         # Under a dispatch mode, autograd adds the gradients of two chunks of logits into one more copy of the head.
-        peak = max(peak, _HEAD_COPIES * _FLOAT_BYTES * model.table_size)
+        peak = max(peak, _HEAD_COPIES * _FLOAT_BYTES * model.trained_table_params)
     return held + peak
 
 
@@ -444,7 +444,7 @@ def _stage_state_bytes(spec: TrainSpec, stage: int, group: int, *, num_vectors: 
 
 
 def _count_in_flight(spec: TrainSpec, stage: int, group: int) -> int:
-    return min(spec.training.num_microbatches, max_in_flight(stage, spec.parallelism.stages, group))
+    return min(spec.training.num_microbatches, planned_in_flight(stage, spec.parallelism.stages, group))
 
 
 def _activation_bytes(spec: TrainSpec) -> int:

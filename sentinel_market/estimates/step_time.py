@@ -163,7 +163,7 @@ class Workload:
 
     def compute_seconds(self, batch_size: int) -> float:
         """Return how long the largest stage computes a step."""
-        share = self._stage_share(head_layers=self.model.table_size / self.model.layer_active_weights)
+        share = self._stage_share(head_layers=self.model.trained_table_params / self.model.layer_active_weights)
         return self.num_passes * self.pass_seconds(batch_size) * share
 
     def _stage_share(self, head_layers: float = 0.0) -> float:

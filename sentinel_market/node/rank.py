@@ -34,7 +34,7 @@ from sentinel_market.engine.models.base_model import require_base_model
 from sentinel_market.engine.models.layout import ParameterSpec
 from sentinel_market.engine.stages.checks import require_trainable_spec
 from sentinel_market.engine.stages.model import StageModel
-from sentinel_market.engine.steps.pipeline import max_in_flight
+from sentinel_market.engine.steps.pipeline import planned_in_flight
 from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.engine.values.tensors import NonFiniteError
@@ -186,7 +186,7 @@ def _count_kept_passes(spec: JobSpec, stage: int, group: int) -> int:
     """Return how many forward passes keep their activations: the planned ones, and an eighth of the spare memory."""
     if group != memory.RESIDENT:
         spare = free_memory() - list_rank_plans(spec, _device, role="worker")[-1].host_bytes
-        num_planned = max_in_flight(stage, spec.parallelism.stages, group)
+        num_planned = planned_in_flight(stage, spec.parallelism.stages, group)
         return num_planned + max(0, spare) // (8 * memory.offloaded_pass_bytes(spec, stage))
     _, host_bytes, device_bytes, *_ = list_rank_plans(spec, _device, role="worker")[0]
     free_on_gpu = free_device_memory(_device)

@@ -273,7 +273,7 @@ def describe_architecture(model: ModelSection) -> str:
     in_layer = max(0, model.layer_weights - in_adapters)
     num_tables = 1 if model.has_tied_embeddings else 2
     count = model.num_layers * in_layer + num_tables * model.vocab_size * model.dim
-    count += len(model.boundary_layers) * model.boundary_size
+    count += len(model.boundary_layers) * model.boundary_params
     if count >= 10**9:
         size = f"{count / 1e9:,.1f}B"
     elif count >= 10**6:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import weakref
 from collections.abc import AsyncIterator, Callable, Collection, Hashable
 from functools import partial
@@ -35,6 +36,8 @@ from sentinel_market.protocol.messages import LocalStepMessage, StopMessage, Ver
 from sentinel_market.protocol.relay import RelayDigests, TensorKey, find_key_problem, max_tensor_bytes
 from sentinel_market.protocol.rounds import ReplicaPlan, plan_round
 from sentinel_market.utils.errors import ChainUnavailableError, MalformedError
+
+log = logging.getLogger(__name__)
 
 
 class RelayService:
@@ -111,9 +114,18 @@ class RelayService:
 
     async def run_cleanup(self) -> None:
         """Free the expired tensors, and delete the runs that have ended, until the task is cancelled."""
+        was_available = True
         while True:
-            with contextlib.suppress(RelayUnavailableError):  # The store logs the failure.
+            try:
                 await self._clean_up()
+            except RelayUnavailableError as error:
+                if was_available:
+                    log.warning("Pipelines wait, because %s.", error)
+                was_available = False
+            else:
+                if not was_available:
+                    log.info("The relay answers again.")
+                was_available = True
             await asyncio.sleep(self._chain.block_seconds)
 
     async def follow_other_coordinators(self) -> None:
@@ -153,11 +165,12 @@ class RelayService:
             arrival.set()
 
     async def _note(self, method: Callable[..., None], *arguments: Hashable) -> None:
-        """Give the store a note, now or once it answers again. A worker's messages must not wait for the store."""
-        try:
-            await self.store.call(partial(method, *arguments))
-        except RelayUnavailableError:
-            self._late_notes.add((method, arguments))
+        """Give the store a note, now or once it answers again. Only the first failure delays a worker's message."""
+        if not self._late_notes:
+            with contextlib.suppress(RelayUnavailableError):
+                await self.store.call(partial(method, *arguments))
+                return
+        self._late_notes.add((method, arguments))
 
     async def _clean_up(self) -> None:
         for method, arguments in list(self._late_notes):

@@ -169,7 +169,7 @@ function operations.delete_run(run)
   call('HDEL', 'runs', run)
 end
 
--- Every operation begins with the expiry. This one only adds that the uptime starts early.
+-- The expiry runs below, before every operation. So this operation only has to record the server's start time.
 operations.expire = uptime
 
 call('ZREMRANGEBYSCORE', 'full', '-inf', now)
@@ -224,8 +224,6 @@ class ValkeyRelayStore(RelayStore):
                 with _translate_errors():
                     async with client, client.pubsub(ignore_subscribe_messages=True) as puts:
                         await puts.subscribe(f"{self._prefix}puts")
-                        if not is_connected:
-                            log.info("Valkey answers again.")
                         is_connected = True
                         while True:
                             message = await puts.get_message(timeout=_TIMEOUT_SECONDS)
@@ -233,7 +231,7 @@ class ValkeyRelayStore(RelayStore):
                                 wake(message["data"].decode())
             except RelayUnavailableError as error:
                 if is_connected:
-                    log.warning("Pipelines wait, because %s.", error)
+                    log.warning("Tensors from other coordinators arrive late, because %s.", error)
                 is_connected = False
             await asyncio.sleep(_RECONNECT_SECONDS)
 
@@ -243,7 +241,7 @@ class ValkeyRelayStore(RelayStore):
 
     def put(self, run: Run, key: TensorKey, data: bytes, *, digest: str, spec: JobSpec, sender: str) -> None:
         quota = self._compute_quota(spec)
-        arguments = self._describe(
+        arguments = self._eval_arguments(
             "put", *_split_name(run.job, key), run.rounds, digest, sender, quota, self._max_bytes
         )
         with _translate_errors(), self._client.pipeline(transaction=True) as transaction:
@@ -267,7 +265,7 @@ class ValkeyRelayStore(RelayStore):
         return None if digest is None else digest.decode()
 
     def get_size(self, job_id: str, key: TensorKey) -> int | None:
-        size: int | None = self._run("get_size", name_tensor(job_id, key))
+        size: int | None = self._eval("get_size", name_tensor(job_id, key))
         return size
 
     def read(self, job_id: str, key: TensorKey, *, start: int, size: int) -> bytes:
@@ -276,20 +274,20 @@ class ValkeyRelayStore(RelayStore):
             return bytes(self._client.getrange(tensor, start, start + size - 1))
 
     def get_digests(self, job_id: str, run: str, cursor: int) -> RelayDigests:
-        uptime, full_until, fields = self._run("get_digests", f"{job_id}/{run}/{cursor}")
+        uptime, full_until, fields = self._eval("get_digests", f"{job_id}/{run}/{cursor}")
         return RelayDigests(uptime=uptime, digests=_decode_pairs(fields), is_full=full_until is not None)
 
     def note_step(self, run: Run, cursor: int, stage: int, num_stages: int) -> None:
-        self._run("note_step", f"{run.job}/{run.id}/{cursor}", run.rounds, stage, num_stages)
+        self._eval("note_step", f"{run.job}/{run.id}/{cursor}", run.rounds, stage, num_stages)
 
     def note_stop(self, run: Run) -> None:
-        self._run("note_stop", f"{run.job}/{run.id}", run.rounds)
+        self._eval("note_stop", f"{run.job}/{run.id}", run.rounds)
 
     def note_full(self, job_id: str) -> None:
-        self._run("note_full", job_id)
+        self._eval("note_full", job_id)
 
     def expire(self) -> None:
-        self._run("expire")
+        self._eval("expire")
 
     def list_runs(self) -> list[Run]:
         with _translate_errors():
@@ -301,13 +299,13 @@ class ValkeyRelayStore(RelayStore):
         return runs
 
     def delete_run(self, run: Run) -> None:
-        self._run("delete_run", f"{run.job}/{run.id}")
+        self._eval("delete_run", f"{run.job}/{run.id}")
 
-    def _run(self, operation: str, *arguments: str | int) -> Any:
+    def _eval(self, operation: str, *arguments: str | int) -> Any:
         with _translate_errors():
-            return self._client.eval(*self._describe(operation, *arguments))
+            return self._client.eval(*self._eval_arguments(operation, *arguments))
 
-    def _describe(self, operation: str, *arguments: str | int) -> tuple[str | float, ...]:
+    def _eval_arguments(self, operation: str, *arguments: str | int) -> tuple[str | float, ...]:
         """Return the arguments of EVAL. Unlike EVALSHA, it also works right after a restart of Valkey."""
         now = "" if self._clock is None else self._clock()
         return _SCRIPT, 0, self._prefix, now, operation, *arguments

@@ -192,7 +192,7 @@ class ModelSection:
         return tuple(layers) if is_ascending and channels in range(1, self.dim + 1) else ()
 
     @property
-    def boundary_size(self) -> int:
+    def boundary_params(self) -> int:
         """The parameters of one narrow boundary: three projections and a table. The sizes of a layer leave them out."""
         return self.boundary_channels * (3 * self.dim + self.vocab_size)
 
@@ -212,7 +212,7 @@ class ModelSection:
         return num_weights * (self.base_bits if precision == "fp32" else 16) // 8
 
     @property
-    def table_size(self) -> int:
+    def trained_table_params(self) -> int:
         """The parameters of the embedding, or of the head, that a pipeline trains. It freezes a tied table."""
         return 0 if self.is_lora or self.has_tied_embeddings else self.vocab_size * self.dim
 
@@ -224,7 +224,7 @@ class ModelSection:
         """
         if self.has_narrow_cut(stages):
             return tuple(stop - start for start, stop in pairwise((0, *self.boundary_layers, self.num_layers)))
-        table = 0 if self.even_cut else self.table_size
+        table = 0 if self.even_cut else self.trained_table_params
         embedding, head = (copies * table // max(1, self.layer_trained) for copies in (1, 2))
         return _cut_layers(self.num_layers, stages, embedding=embedding, head=head)
 
@@ -235,10 +235,10 @@ class ModelSection:
             return max(sizes) + 2 * len(self.trainable_tokens) * self.dim
         if stages == 1 and self.has_tied_embeddings:
             sizes[0] += self.vocab_size * self.dim
-        sizes[0] += self.table_size
-        sizes[-1] += self.table_size
+        sizes[0] += self.trained_table_params
+        sizes[-1] += self.trained_table_params
         num_boundaries = 1 if self.has_narrow_cut(stages) else len(self.boundary_layers)
-        return max(sizes) + num_boundaries * self.boundary_size
+        return max(sizes) + num_boundaries * self.boundary_params
 
 
 @with_config(STRICT)

@@ -22,7 +22,7 @@ _ATTENTION: Final = ("self_attn", "linear_attn")
 BOUNDARY_MODULES: Final = ("boundary_input", "boundary_output")
 """The parts of a decoder layer that belong to a narrow boundary."""
 _NEVER_ADAPTED: Final = ("indexer", "attn_hyper_connection", "mlp_hyper_connection", *BOUNDARY_MODULES)
-"""Like a router, these parts of Qwen4 and narrow boundaries only select or weight other outputs. They stay frozen."""
+"""Like a router, these parts of Qwen4 only select or weight other outputs. They and narrow boundaries stay frozen."""
 
 
 def add_adapters(transformer: Any, layers: nn.ModuleList, model: ModelSection) -> None:

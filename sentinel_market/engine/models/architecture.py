@@ -364,5 +364,5 @@ def _with_sizes(model: ModelSection) -> ModelSection:
 
 
 def _list_block_parameters(layer: nn.Module) -> list[nn.Parameter]:
-    """Return a layer's parameters without those of a narrow boundary, which `ModelSection.boundary_size` counts."""
+    """Return a layer's parameters without those of a narrow boundary, which `ModelSection.boundary_params` counts."""
     return [weight for name, weight in layer.named_parameters() if not name.startswith(BOUNDARY_MODULES)]

@@ -37,7 +37,7 @@ _KeptPass = tuple[dict[int, Tensor], Tensor]
 """The input of each layer, and the output of the last layer, on the host."""
 
 
-class _OffloadedLayers(StreamedStage):
+class _OffloadedStageBase(StreamedStage):
     """A stage of which the device holds two trained layers at a time. The embedding and the head count as layers.
 
     The vector of `load_weights` is never written to. After the first step, the layers come from the optimizer.
@@ -91,7 +91,7 @@ class _OffloadedLayers(StreamedStage):
             chunk.decode_into(values[parameter])
         return values
 
-    def _run_forward(
+    def _run_through_head(
         self, prepared: Sequence[_Prepared], config: TrainingConfig, *, saves_inputs: bool
     ) -> tuple[list[Pass], list[Tensor]]:
         """Run a group forward, and backward through the head. Return its passes, and the results of `_run_head`."""
@@ -141,10 +141,10 @@ class _OffloadedLayers(StreamedStage):
                 self._copier.write(*tensors)
 
     def accumulated_gradient(self) -> Tensor:
-        raise NotImplementedError("a stage that streams its trained layers has no whole gradient")
+        raise NotImplementedError("a stage that streams its trained layers returns no flat gradient")
 
 
-class OffloadedStage(_OffloadedLayers):
+class OffloadedStage(_OffloadedStageBase):
     """The whole model, which holds the gradient of one layer at a time.
 
     `run_microbatches` stops after the backward pass of the head, and `step_locally` does the rest of the step.
@@ -154,7 +154,7 @@ class OffloadedStage(_OffloadedLayers):
         self, group: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
     ) -> list[MicrobatchOutput]:
         prepared = [self._prepare(microbatch, num_targets) for microbatch in group]
-        passes, results = self._run_forward(prepared, config, saves_inputs=num_targets is not None)
+        passes, results = self._run_through_head(prepared, config, saves_inputs=num_targets is not None)
         if num_targets is not None:
             self._kept += passes
         return [self._make_output(state.microbatch, result) for state, result in zip(passes, results, strict=True)]
@@ -213,7 +213,7 @@ class OffloadedStage(_OffloadedLayers):
         return num_rows
 
 
-class OffloadedPipelineStage(_OffloadedLayers):
+class OffloadedPipelineStage(_OffloadedStageBase):
     """A pipeline stage whose device holds the stage's gradient in fp32. Each group loads all layers in each pass.
 
     Args:
@@ -243,20 +243,20 @@ class OffloadedPipelineStage(_OffloadedLayers):
             if kept:
                 passes, results = self._restore(kept, prepared, config)
             else:
-                passes, results = self._run_forward(prepared, config, saves_inputs=True)
+                passes, results = self._run_through_head(prepared, config, saves_inputs=True)
             self._backward_layers(passes, config)
         elif num_targets is not None:
             has_room = sum(map(len, self._in_flight)) + len(group) <= self.max_kept
-            passes, results = self._run_forward(prepared, config, saves_inputs=has_room)
+            passes, results = self._run_through_head(prepared, config, saves_inputs=has_room)
             self._in_flight.append([(state.inputs, state.hidden.detach().cpu()) for state in passes if has_room])
         else:
-            passes, results = self._run_forward(prepared, config, saves_inputs=False)
+            passes, results = self._run_through_head(prepared, config, saves_inputs=False)
         return [self._make_output(state.microbatch, result) for state, result in zip(passes, results, strict=True)]
 
     def _restore(
         self, kept: Sequence[_KeptPass], prepared: Sequence[_Prepared], config: TrainingConfig
     ) -> tuple[list[Pass], list[Tensor]]:
-        """Return the result of `_run_forward` for a kept group, without running its layers."""
+        """Return the result of `_run_through_head` for a kept group, without running its layers."""
         passes, results = [], []
         with closing(self._stream([EMBEDDING])) as layers:
             for _ in layers:

@@ -5,7 +5,7 @@ the links: a stage runs a backward pass whenever its gradient has arrived, and o
 pass never waits for a backward pass, stages with any sizes of groups cannot deadlock. Gradients are added in the order
 of the microbatches, so the schedule changes no bit, and a replay needs no schedule.
 
-Only `max_in_flight` forward passes hold their inputs until their backward passes. The others decode them again.
+Only `planned_in_flight` forward passes hold their inputs until their backward passes. The others decode them again.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def run_schedule(model: Stage, batch: Batch, config: TrainingConfig, link: Pipel
     # These are the groups whose forward or backward pass is still to come. The last stage runs both at once.
     forward = deque(group_microbatches(model, batch))
     backward: deque[range] = deque()
-    max_held = max_in_flight(model.stage, model.num_stages, model.parallel_microbatches)
+    max_held = planned_in_flight(model.stage, model.num_stages, model.parallel_microbatches)
     failure: NonFiniteError | None = None
 
     def has_arrived(direction: Direction, group: range) -> bool:
@@ -83,6 +83,7 @@ def run_schedule(model: Stage, batch: Batch, config: TrainingConfig, link: Pipel
         for index, output in zip(group, outputs, strict=True):
             link.send(direction, index, output if direction == "forward" else replace(output, activation=None))
         if direction == "backward" or (len(backward) + 1) * model.parallel_microbatches > max_held:
+            # Release the group's decoded inputs.
             microbatches[group.start : group.stop] = batch.microbatches[group.start : group.stop]
 
     # After a failure, only the forward passes go on.
@@ -111,8 +112,11 @@ def run_schedule(model: Stage, batch: Batch, config: TrainingConfig, link: Pipel
         raise failure
 
 
-def max_in_flight(stage: int, num_stages: int, group_size: int) -> int:
-    """Return the microbatches between their two passes for which a stage plans memory. They are those of 1F1B."""
+def planned_in_flight(stage: int, num_stages: int, group_size: int) -> int:
+    """Return how many microbatches keep their inputs in memory until their backward pass: as many as in 1F1B.
+
+    A stage may run more forward passes than this, and then decodes their inputs again.
+    """
     return (num_stages - stage) * group_size
 
 

@@ -132,8 +132,8 @@ class Stage(StageLayout, ABC):
     def offload_gradient(self) -> None:
         """Make room on the device for another stage, between a step's last backward pass and `step_locally`.
 
-        Only a pipeline stage that streams its trained layers moves its gradient to the host. A proxy leaves this to
-        its child process.
+        Only a pipeline stage that streams its trained layers moves its gradient to the host. A proxy does nothing,
+        because its child process moves the gradients in `node.rank.run_microbatches`.
         """
 
     @abstractmethod

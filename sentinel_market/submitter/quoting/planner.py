@@ -89,7 +89,7 @@ def _list_default_stages(request: JobRequest) -> range:
     Adapters stream their frozen layers instead, and a pipeline would freeze a tied embedding.
     """
     options, model, market = request.options, request.model, request.market
-    if options.stages is not None or not model.table_size or not has_independent_layers(model):
+    if options.stages is not None or not model.trained_table_params or not has_independent_layers(model):
         return range(0)
     num_workers = min(len(market.list_online("worker")), market.bounds.max_slots // options.replicas)
     return range(2, min(model.num_layers, market.bounds.max_stages, num_workers, _MAX_DEFAULT_STAGES) + 1)

@@ -79,6 +79,9 @@ def _advise_narrow_boundaries(plan: JobPlan) -> list[str]:
     spec, workload = plan.spec, plan.workload
     stages = spec.parallelism.stages
     channels = max(BLOCK_CHANNELS, spec.model.dim // _ADVISED_NARROWING)
+    if stages > 1 and spec.model.boundary_layers and not spec.model.has_narrow_cut(stages):
+        narrow_stages = len(spec.model.boundary_layers) + 1
+        return [f"These stages send all channels. With `--stages {narrow_stages}`, they meet at the narrow boundaries."]
     if spec.start.checkpoint:  # A continued run keeps its architecture.
         return []
     try:
@@ -91,8 +94,8 @@ def _advise_narrow_boundaries(plan: JobPlan) -> list[str]:
     return [
         f"The links limit this pipeline. With `--stages {stages} --boundary-channels {channels}`, "
         f"a step would be about {speedup:.1f} times as fast.",
-        f"That model has {(stages - 1) * model.boundary_size:,} more parameters, and may need more tokens for the same "
-        "loss. It needs `trust_remote_code` in transformers, and has no GGUF.",
+        f"That model has {(stages - 1) * model.boundary_params:,} more parameters, and may need more tokens for the "
+        "same loss. It needs `trust_remote_code` in transformers, and has no GGUF.",
     ]
 
 

@@ -359,7 +359,10 @@ def _drop_old_fields(content: Any, folder: Path) -> None:
 
 
 def _mark_old_cut(spec: Any) -> None:
-    """Keep the cut of a fully trained pipeline of release 0.28 or 0.29. Only those pipelines had no local steps."""
+    """Keep the cut of a fully trained pipeline of release 0.28 or 0.29.
+
+    The planner now gives every pipeline local steps, also in a local run. So a pipeline without them is old.
+    """
     is_old_pipeline = spec["parallelism"]["stages"] > 1 and not spec["training"].get("local_steps")
     if is_old_pipeline and spec["model"]["method"] == "full":
         spec["model"]["even_cut"] = True

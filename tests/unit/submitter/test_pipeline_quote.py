@@ -160,9 +160,11 @@ def test_the_quote_advises_narrow_boundaries_only_where_they_help() -> None:
     advice = describe_time(request, 10**6)
 
     assert f"--stages {STAGES} --boundary-channels 64" in advice
-    assert f"{3 * narrow.model.boundary_size:,} more parameters" in advice
+    assert f"{3 * narrow.model.boundary_params:,} more parameters" in advice
     assert "--boundary-channels" not in describe_time(request, 10**12)
-    assert "--boundary-channels" not in describe_time(narrow, 10**6)
+    assert "--stages" not in describe_time(narrow, 10**6)
+    cut_elsewhere = replace(request, model=with_narrow_boundaries(request.model, 64, 2))
+    assert "With `--stages 2`, they meet" in describe_time(cut_elsewhere, 10**6)
 
 
 def test_a_judge_replays_and_downloads_as_much_as_for_the_model_in_one_stage(plan: JobPlan) -> None:
