@@ -69,6 +69,10 @@ class RelayService:
                 await self._note(self.store.note_full, job.id)
             await _digest_stream(chunks)  # An unread body would reset the connection, and the client could miss this.
             raise HTTPException(429, str(error)) from None
+        except RelayUnavailableError:
+            # A store can fail only for large tensors, and still answer the verifier, which must not blame the sender.
+            self._late_notes.add((self.store.note_full, (job.id,)))
+            raise
         self._wake(name_tensor(job.id, key))
 
     async def wait_for_tensor(self, access: JobAccess, key: TensorKey, *, wait: float) -> int | None:

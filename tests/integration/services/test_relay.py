@@ -21,7 +21,7 @@ from testbed.ports import find_free_port
 from testbed.servers import Valkey
 from tests.integration.coordinator.support import Parties, Pipelines, Server, get_status, wait_until
 from tests.integration.coordinator.test_relay import *  # noqa: F403
-from tests.integration.coordinator.test_relay import StartServer, first_key, read
+from tests.integration.coordinator.test_relay import WIDE_MODEL, StartServer, first_key, read
 from tests.integration.programs.test_in_memory import (  # noqa: F401
     connect_stages,
     test_a_full_quota_has_room_again_once_a_step_has_expired,
@@ -177,6 +177,19 @@ def test_a_full_valkey_makes_senders_wait_and_tells_the_verifier(
 
     valkey.execute("CONFIG", "SET", "maxmemory", 0)
     sender.put_tensor(job_id, refused, b"tensor")
+
+
+def test_a_tensor_that_only_valkey_refuses_is_not_blamed_on_its_sender(
+    parties: Parties, server: Server, valkey: Valkey
+) -> None:
+    """Valkey takes no value above 512 MiB by default, and answers all other requests as usual."""
+    pipelines = Pipelines(parties, server, model=WIDE_MODEL)
+    job_id, verifier = pipelines.job.id, server.client(parties.verifier)
+    valkey.execute("CONFIG", "SET", "proto-max-bulk-len", 2**20)
+
+    with pytest.raises(CoordinatorUnavailableError, match="503"):
+        pipelines.clients[0].put_tensor(job_id, first_key(pipelines), bytes(2**21))
+    wait_until(lambda: verifier.get_relay_digests(job_id, pipelines.run, 0).is_full)
 
 
 def post_stop(pipelines: Pipelines) -> None:
