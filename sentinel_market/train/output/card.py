@@ -88,7 +88,11 @@ _EXPERTS_NOTE: Final = (
 )
 _BOUNDARY_NOTE: Final = (
     f"This Llama has narrow boundaries between some layers, so `transformers` runs `{NARROW_LLAMA_FILE.name}`. "
-    "Read that file before you trust it. llama.cpp cannot run this model."
+    "Read that file before you trust it. llama.cpp cannot run this model, and its vocabulary cannot be resized."
+)
+_BOUNDARY_ADAPTER_NOTE: Final = (
+    "The base model has narrow boundaries, so `transformers` runs any code that the base model names. Training has "
+    "neither run nor checked that code. The result of `sentinel model merge` has only the code of Sentinel Market."
 )
 _HUB_NAME: Final = re.compile(r"\w[\w.-]*/[^/]+")
 _BEST_NOTE: Final = f"The folder `{BEST_FOLDER}` has an earlier checkpoint, with the best measured validation result."
@@ -105,6 +109,7 @@ def model_card(record: RunRecord) -> str:
     rows = _settings(record) | _outcomes(record)
     for title, text in record.provenance.items():
         rows[_escape_markup(title)] = _escape_markup(text)
+    boundary_note = _BOUNDARY_ADAPTER_NOTE if is_adapter else _BOUNDARY_NOTE
     card = _TEMPLATE.format(
         metadata="\n".join(metadata),
         name=_escape_markup(record.title),
@@ -114,7 +119,7 @@ def model_card(record: RunRecord) -> str:
         prompt=_make_example_prompt(record.source),
         template_note=_describe_template(record.source.prompt),
         max_new_tokens=min(64, max_seq_len(model) // 2),  # Learned positions fail beyond the context.
-        boundary_note=_BOUNDARY_NOTE if model.boundary_layers else "",
+        boundary_note=boundary_note if model.boundary_layers else "",
         adapter_note=_ADAPTER_NOTE if is_adapter else "",
         classes_note=_CLASSES_NOTE if is_adapter and has_two_auto_classes(model) else "",
         best_note=_BEST_NOTE if record.has_best else "",

@@ -14,6 +14,7 @@ from torch import Tensor
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.models.base_model import require_base_model
 from sentinel_market.engine.models.families import NARROW_LLAMA_FILE
+from sentinel_market.engine.models.folder import read_json
 from sentinel_market.engine.models.layout import has_frozen_embedding
 from sentinel_market.engine.models.tensor_names import WRAPPED_PREFIX
 from sentinel_market.train.output import weights
@@ -52,7 +53,7 @@ def find_changes(folder: Path) -> list[str]:
     if record.merged or has_frozen_embedding(record.spec):  # Then some weights come from the base model.
         require_base_model(record.model)
     try:
-        return [*_compare_weights(folder, record), *_check_best_folder(folder, record)]
+        return [*_compare_weights(folder, record), *_check_tokenizer(folder), *_check_best_folder(folder, record)]
     except (UserError, MalformedError) as error:
         return [str(error)]
 
@@ -73,6 +74,13 @@ def _compare_files(folder: Path, record: RunRecord) -> Iterator[str]:
             yield f"{name} is missing"
         elif digest_file(present[name]) != digest:
             yield f"{name} was changed"
+
+
+def _check_tokenizer(folder: Path) -> Iterator[str]:
+    """No checkpoint covers the tokenizer, and with `trust_remote_code` it could name code anywhere on the Hub."""
+    path = folder / "tokenizer_config.json"
+    if path.exists() and read_json(path, str(folder)).get("auto_map"):
+        yield f"{path.name}: auto_map asks for custom code"
 
 
 def _check_best_folder(folder: Path, record: RunRecord) -> Iterator[str]:

@@ -168,6 +168,24 @@ def test_a_forged_record_hides_no_change_of_the_modeling_file(result: Path, is_d
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("name", ["tokenizer_config.json", "config.json"])
+def test_a_forged_record_hides_no_setting_that_names_other_code(result: Path, name: str) -> None:
+    """The card's `trust_remote_code` would run it."""
+    auto_map = {"AutoTokenizer": [None, "eve/code--x.Tokenizer"], "AutoConfig": "eve/code--x.Config"}
+    (result / name).write_text(json.dumps(json.loads((result / name).read_text()) | {"auto_map": auto_map}))
+    forge_record(result)
+
+    [change] = find_changes(result)
+    assert change.startswith(f"{name}: auto_map")
+
+
+@pytest.mark.slow
+def test_the_card_of_an_adapter_says_whose_code_runs(result: Path, tmp_path: Path) -> None:
+    adapter = sentinel_market.tune(result, ROWS, steps=1, out=tmp_path / "adapter").folder
+    assert "any code that the base model names" in (adapter / "README.md").read_text()
+
+
+@pytest.mark.slow
 def test_gguf_refuses_the_result(result: Path, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"narrow boundaries, which llama\.cpp cannot run"):
         export_gguf(result, tmp_path / "gguf")
