@@ -206,7 +206,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cases", nargs="*", default=["16", "32", "64"], metavar="CHANNELS")
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1])
-    parser.add_argument("--other-steps", nargs="*", type=int, default=[520], help="further runs with full channels")
+    parser.add_argument("--other-steps", nargs="*", type=int, default=[320, 520], help="runs with full channels")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     tables = (compare(Setup(seed=seed), arguments.cases, other_steps=arguments.other_steps) for seed in arguments.seeds)

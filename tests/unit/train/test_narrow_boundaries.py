@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import shutil
 import subprocess
@@ -189,3 +190,8 @@ def test_the_card_of_an_adapter_says_whose_code_runs(result: Path, tmp_path: Pat
 def test_gguf_refuses_the_result(result: Path, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"narrow boundaries, which llama\.cpp cannot run"):
         export_gguf(result, tmp_path / "gguf")
+
+
+def test_the_modeling_file_keeps_the_bytes_that_results_carry() -> None:
+    digest = hashlib.sha256(NARROW_LLAMA_FILE.read_bytes()).hexdigest()
+    assert digest.startswith("9e53126097d7a0f2"), "let has_foreign_code accept the earlier file, or old results fail"
