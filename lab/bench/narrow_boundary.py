@@ -29,7 +29,11 @@ from lab.demo.real_run.inputs import fetch_novels
 from lab.harness.tables import print_table
 from sentinel_market.engine.config.boundaries import BLOCK_CHANNELS
 from sentinel_market.engine.models.initialization import EMBEDDING_STD
-from sentinel_market.engine.models.modeling_narrow_llama import BoundaryInput, BoundaryOutput, NarrowLlamaConfig
+from sentinel_market.engine.models.remote_code.modeling_narrow_llama import (
+    BoundaryInput,
+    BoundaryOutput,
+    NarrowLlamaConfig,
+)
 from sentinel_market.engine.values.codecs.boundaries import BlockCodec, BoundaryCodec, CentredCodec
 
 _VOCAB_SIZE: Final = 2048

@@ -179,7 +179,7 @@ class ModelSection:
 
     @property
     def boundary_channels(self) -> int:
-        """The width of the model's narrow boundaries, or 0 if it has none. See `models.modeling_narrow_llama`."""
+        """The width of the model's narrow boundaries, or 0 if it has none. See `modeling_narrow_llama`."""
         return self.settings["boundary_channels"] if self.boundary_layers else 0
 
     @property

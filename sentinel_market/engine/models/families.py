@@ -46,7 +46,7 @@ class Family:
 
 NARROW_LLAMA: Final = "narrow_llama"
 """The only family that is not built into `transformers`. `modeling_narrow_llama` defines it."""
-NARROW_LLAMA_FILE: Final = Path(__file__).with_name("modeling_narrow_llama.py")
+NARROW_LLAMA_FILE: Final = Path(__file__).parent / "remote_code" / "modeling_narrow_llama.py"
 NARROW_LLAMA_AUTO_MAP: Final = {
     "AutoConfig": f"{NARROW_LLAMA_FILE.stem}.NarrowLlamaConfig",
     "AutoModelForCausalLM": f"{NARROW_LLAMA_FILE.stem}.NarrowLlamaForCausalLM",
@@ -236,7 +236,10 @@ def _register_narrow_llama() -> None:
     """Add the classes to the auto classes of `transformers`. Only their first use imports them, as that is slow."""
     from transformers import AutoConfig, AutoModelForCausalLM
 
-    from sentinel_market.engine.models.modeling_narrow_llama import NarrowLlamaConfig, NarrowLlamaForCausalLM
+    from sentinel_market.engine.models.remote_code.modeling_narrow_llama import (
+        NarrowLlamaConfig,
+        NarrowLlamaForCausalLM,
+    )
 
     AutoConfig.register(NARROW_LLAMA, NarrowLlamaConfig, exist_ok=True)
     AutoModelForCausalLM.register(NarrowLlamaConfig, NarrowLlamaForCausalLM, exist_ok=True)

@@ -345,7 +345,7 @@ def test_a_worker_that_is_still_slow_times_a_step_and_waits_longer(start_job: St
     returning = drop_as_laggard(job)
     returning.step_seconds = 3
     assert not returning.claims_after(60)
-    assert "a step takes this machine 3.0 s" in read_reason(job, job.workers[FIRST])
+    assert "a step takes this machine 3.00 s" in read_reason(job, job.workers[FIRST])
 
     returning.step_seconds = 1
     assert not returning.claims_after(119)
