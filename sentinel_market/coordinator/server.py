@@ -70,7 +70,7 @@ class CoordinatorServer(uvicorn.Server):
             self._socket.close()
             raise
         self._gateway = Gateway(chain, gateway_settings)
-        self._listener = Listener(self._socket, gateway_settings, tls=tls, metrics=self._gateway.metrics)
+        self._listener = Listener(self._socket, self._gateway, tls=tls)
         self.app = create_app(self._coordinator, self._gateway)
         config = uvicorn.Config(
             self.app,

@@ -70,6 +70,7 @@ class GatewaySettings:
         exempt_loopback: Whether programs on this machine are exempt from the per-address and per-account limits.
         max_connections: The maximum number of open connections.
         max_address_connections: The maximum number of connections, and of concurrent requests, of one IP address.
+            Staked accounts behind the address raise this and `address_rate` (see `gateway/shares.py`).
         header_seconds: The timeout for the TLS handshake and the headers of a client's first request.
         address_rate: The rate limit of one IP address, in requests per second. `gateway/gateway.py` weights them.
         account_rate: The rate limit of one party over all its jobs, in requests per second.

@@ -144,7 +144,7 @@ def _download_manifest(url: str, tls: ssl.SSLContext, *, is_verified: bool) -> b
     with closing(HttpClient(url, timeout=_TIMEOUT_SECONDS, tls=tls, is_coordinator=is_verified)) as http:
         response = http.request("GET", "/manifest", headers={}, max_bytes=MAX_FILE_BYTES)
     if response.status == 429 or response.status >= 500:
-        raise CoordinatorUnavailableError(f"the coordinator at {url} cannot answer now (status {response.status})")
+        raise CoordinatorUnavailableError(f"the coordinator at {url} fails ({response.status}): {response.reason}")
     if response.status != 200 or response.body is None:
         raise ConfigError(f"{url} serves no manifest of a network (status {response.status}); {_COPY_HINT}")
     return response.body

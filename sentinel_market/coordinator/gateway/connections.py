@@ -18,12 +18,12 @@ from dataclasses import dataclass
 from typing import Any, Final, cast
 
 import h11
+from starlette.responses import PlainTextResponse
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from sentinel_market.coordinator.gateway.addresses import ClientAddress, classify_peer
-from sentinel_market.coordinator.gateway.metrics import PrometheusMetrics
+from sentinel_market.coordinator.gateway.gateway import Gateway
 from sentinel_market.coordinator.gateway.rate_limiter import RateLimiter
-from sentinel_market.coordinator.settings import GatewaySettings
 from sentinel_market.network.transport.api import KEEP_ALIVE_SECONDS, MIN_BYTES_PER_SECOND
 
 MAX_HEADER_BYTES: Final = 16 * 1024
@@ -33,6 +33,14 @@ _HEADER_SLICE_BYTES: Final = 1024
 _LINGER_SECONDS: Final = 2
 """The lingering close: a client whose upload is no longer read has this long to receive the response."""
 _CONNECTIONS_PER_SECOND: Final = 20
+_REFUSALS: Final = {
+    "address_connections": "too many connections are open from your address",
+    "connection_rate": "your address opens connections too quickly",
+}
+_REFUSAL_ADVICE: Final = "try again in some seconds, or ask the operator to raise --max-address-connections"
+_EXPLANATIONS_PER_SECOND: Final = 2
+_EXPLANATIONS_AT_ONCE: Final = 32
+"""An explanation costs a TLS handshake. Beyond this burst and the rate above, a refused connection is just closed."""
 _SWEEP_SECONDS: Final = 0.5
 # Every TLS connection begins with this byte.
 _TLS_HANDSHAKE: Final = b"\x16"
@@ -167,11 +175,17 @@ class GuardedHttpProtocol(H11Protocol):
 
 @dataclass(eq=False)
 class _Connection:
-    """An accepted socket. `http` is None until the first byte has come and the TLS handshake is done."""
+    """An accepted socket.
+
+    Attributes:
+        exceeded_limit: The key of `_REFUSALS` that is its only response, or None if it is served.
+        http: It is None until the first byte has come and the TLS handshake is done.
+    """
 
     socket: socket.socket
     client: ClientAddress
     deadline: float
+    exceeded_limit: str | None
     http: GuardedHttpProtocol | None = None
 
     def is_overdue(self, now: float) -> bool:
@@ -187,19 +201,14 @@ class Listener:
     the others out.
     """
 
-    def __init__(
-        self,
-        listening: socket.socket,
-        settings: GatewaySettings,
-        *,
-        tls: ssl.SSLContext | None,
-        metrics: PrometheusMetrics,
-    ) -> None:
+    def __init__(self, listening: socket.socket, gateway: Gateway, *, tls: ssl.SSLContext | None) -> None:
         self._listening = listening
-        self._settings = settings
+        self._settings = gateway.settings
         self._tls = tls
-        self._metrics = metrics
-        self._limiter = RateLimiter(_CONNECTIONS_PER_SECOND, 2 * settings.max_address_connections)
+        self._metrics = gateway.metrics
+        self._shares = gateway.shares
+        self._limiter = RateLimiter(_CONNECTIONS_PER_SECOND, 2 * gateway.settings.max_address_connections)
+        self._explanation_limiter = RateLimiter(_EXPLANATIONS_PER_SECOND, _EXPLANATIONS_AT_ONCE)
         self._by_address: dict[str, list[_Connection]] = {}
         self._connections: set[_Connection] = set()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -229,14 +238,16 @@ class Listener:
 
     def _admit(self, accepted: socket.socket, client: ClientAddress) -> _Connection | None:
         reason = self._check_limits(client)
+        is_full = len(self._connections) >= self._settings.max_connections
         if reason:
             self._metrics.refusals.labels(reason).inc()
-            accepted.close()
-            return None
-        if len(self._connections) >= self._settings.max_connections:
+            if is_full or self._explanation_limiter.acquire(client.ip, 1, now=time.monotonic()) > 0:
+                accepted.close()
+                return None
+        if is_full:
             largest_group = max(self._by_address.values(), key=len)
             self._abort(largest_group[0], "connections")
-        connection = _Connection(accepted, client, time.monotonic() + self._settings.header_seconds)
+        connection = _Connection(accepted, client, time.monotonic() + self._settings.header_seconds, reason)
         self._connections.add(connection)
         self._metrics.connections.inc()
         self._by_address.setdefault(client.ip, []).append(connection)
@@ -246,9 +257,11 @@ class Listener:
         """Count a new connection. Return the name of the limit that it exceeds, or None."""
         if client.is_exempt or client.is_proxy:
             return None
-        if len(self._by_address.get(client.ip, ())) >= self._settings.max_address_connections:
+        now = time.monotonic()
+        scale = self._shares.get_scale(client.ip, now=now)
+        if len(self._by_address.get(client.ip, ())) >= scale * self._settings.max_address_connections:
             return "address_connections"
-        if self._limiter.acquire(client.ip, 1, now=time.monotonic()) > 0:
+        if self._limiter.acquire(client.ip, 1 / scale, now=now) > 0:
             return "connection_rate"
         return None
 
@@ -262,6 +275,9 @@ class Listener:
                 accepted.send(_USE_TLS_RESPONSE)
                 return
             http = create_http()
+            if connection.exceeded_limit:  # Clients take 503 for an outage, and wait until it is over.
+                text = f"{_REFUSALS[connection.exceeded_limit]}; {_REFUSAL_ADVICE}"
+                http.app = PlainTextResponse(text, 503, {"Connection": "close", "Retry-After": "5"})
             http.idle_deadline = connection.deadline
             http.ended = asyncio.Event()
             await asyncio.get_running_loop().connect_accepted_socket(lambda: http, accepted, ssl=self._tls)

@@ -2,7 +2,7 @@
 
 A request costs 1 against the rate limit of its IP address. An expensive request costs more, and so does a stranger's
 request that is refused or large. A request of a job's party costs only 0.2 against the limit of its address, and 1
-against the limit of its account.
+against the limit of its account. `shares.py` raises the limits of an address for each staked account behind it.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from sentinel_market.coordinator.gateway.faucet import Faucet
 from sentinel_market.coordinator.gateway.metrics import PrometheusMetrics
 from sentinel_market.coordinator.gateway.rate_limiter import RateLimiter
 from sentinel_market.coordinator.gateway.rpc_relay import RpcRelay
+from sentinel_market.coordinator.gateway.shares import AddressShares
 from sentinel_market.coordinator.settings import GatewaySettings
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.transport.api import MAX_SPEED_TEST_BYTES
@@ -58,6 +59,7 @@ class Gateway:
         self.relay = RpcRelay(chain.network)
         key_file = settings.faucet_key_file
         self.faucet = Faucet(chain, settings, key_file) if chain.network.faucet and key_file else None
+        self.shares = AddressShares()
         self.address_limiter = RateLimiter(settings.address_rate, _BURST_SECONDS * settings.address_rate)
         self._account_limiter = RateLimiter(settings.account_rate, _BURST_SECONDS * settings.account_rate)
         self._listing_limiter = RateLimiter(rate=0.2, burst=30)
@@ -72,7 +74,9 @@ class Gateway:
     def charge_address(self, context: RequestContext, cost: float) -> None:
         """Charge an additional cost to the rate limit of the request's IP address."""
         if not context.client.is_exempt:
-            self.address_limiter.charge(context.client.ip, cost, now=time.monotonic())
+            now = time.monotonic()
+            scale = self.shares.get_scale(context.client.ip, now=now)
+            self.address_limiter.charge(context.client.ip, cost / scale, now=now)
 
     def admit_party(self, context: RequestContext, account: str) -> None:
         """Count a request of a job's party against the rate limit of its account."""
@@ -84,10 +88,12 @@ class Gateway:
     def admit_listing(self, context: RequestContext, account: str) -> None:
         """Count an update of a listing against the rate limit of its account."""
         self._admit(self._listing_limiter, context, account, cost=1, subject="listings")
+        self.shares.add(account, context.client.ip, now=time.monotonic())
 
     def admit_speed_test(self, context: RequestContext, account: str, num_bytes: int) -> None:
         """Count the bytes of a speed test against the rate limit of the sender's account."""
         self._admit(self._speed_test_limiter, context, account, cost=num_bytes, subject="speed tests")
+        self.shares.add(account, context.client.ip, now=time.monotonic())
 
     def _admit(self, limiter: RateLimiter, context: RequestContext, account: str, *, cost: int, subject: str) -> None:
         if context.client.is_exempt:

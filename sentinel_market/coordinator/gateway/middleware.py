@@ -95,10 +95,12 @@ class GatewayMiddleware:
         """Count a new request. Return the name of the limit that it exceeds, or None."""
         if client.is_exempt:
             return None
+        now = time.monotonic()
+        scale = self._gateway.shares.get_scale(client.ip, now=now)
         # A request goes on when its client hangs up, so the limit on connections does not bound the requests.
-        if self._active_requests[client.ip] >= self._settings.max_address_connections:
+        if self._active_requests[client.ip] >= scale * self._settings.max_address_connections:
             return "address_requests"
-        retry_seconds = self._gateway.address_limiter.acquire(client.ip, 1, now=time.monotonic())
+        retry_seconds = self._gateway.address_limiter.acquire(client.ip, 1 / scale, now=now)
         if retry_seconds > 0:
             return "address_rate"
         return None

@@ -30,7 +30,7 @@ from web3.types import BlockData, RPCEndpoint, RPCResponse
 
 from sentinel_market.network.chain.rpc_schemas import BadAnswerError, validate_result
 from sentinel_market.network.retry import WarningLog
-from sentinel_market.network.transport.http import NETWORK_ERRORS, HttpClient
+from sentinel_market.network.transport.http import NETWORK_ERRORS, HttpClient, Response
 from sentinel_market.network.transport.proxy import describe_route, host_and_port
 from sentinel_market.network.transport.tls import client_context
 from sentinel_market.utils.errors import ChainUnavailableError
@@ -325,7 +325,10 @@ class FallbackProvider(JSONBaseProvider):
         status, content = endpoint.post(body)
         if status >= 500 or status == 429:
             self._node_is_listening = True
-            raise BadAnswerError(f"HTTP status {status}")
+            # The coordinator's relay states its reason. The text of another node may repeat an API key of its URL.
+            is_relay = url.partition("://")[2] == f"{host_of(url)}/rpc"
+            reason = f": {Response(status, content).reason}" if is_relay else ""
+            raise BadAnswerError(f"HTTP status {status}{reason}")
         try:
             answer = json.loads(content)
         except ValueError:

@@ -25,11 +25,13 @@ from sentinel_market.coordinator.server import CoordinatorServer
 from sentinel_market.coordinator.settings import CoordinatorSettings, GatewaySettings
 from sentinel_market.coordinator.storage.files import FileBlobStore
 from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.chain.rpc import FallbackProvider
 from sentinel_market.network.hosting.certificate import leaf_certificate, make_certificate
+from sentinel_market.network.join import JoinLine, fetch_manifest
 from sentinel_market.network.manifest import digest_manifest
 from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
 from sentinel_market.network.transport.tls import client_context
-from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, CoordinatorUnavailableError
 from testbed.localnet import new_key
 from tests.integration.coordinator.support import Parties, Server, get_status, wait_until
 
@@ -234,6 +236,30 @@ def test_few_addresses_cannot_take_all_connections(
     newcomers = [connect(server, source=source) for source in (4, 5, 6)]
     assert all(is_served(sock) for sock in [*newcomers, honest])
     assert [is_served(sock) for sock in greedy[:4]] == [False, False, True, True]
+
+
+def test_only_a_staked_account_makes_room_for_more_connections(
+    parties: Parties, start_server: StartServer, connect: Callable[..., socket.socket]
+) -> None:
+    server = start_server(gateway=GatewaySettings(exempt_loopback=False, max_address_connections=8))
+    for source, party, status, num_served in ((2, parties.outsider, b"403", 8), (3, parties.workers[0], b"204", 10)):
+        token = server.headers(party)["Authorization"].encode()
+        request = b"DELETE /listings/worker HTTP/1.1\r\nHost: x\r\nAuthorization: %s\r\n\r\n" % token
+        assert connect(server, request, source=source).recv(65536)[9:12] == status
+        assert 1 + sum(is_served(connect(server, source=source)) for _ in range(11)) == num_served
+
+
+def test_a_refused_connection_is_told_the_reason(
+    parties: Parties, start_server: StartServer, tls: GatewaySettings, connect: Callable[..., socket.socket]
+) -> None:
+    server = start_server(gateway=replace(tls, exempt_loopback=False, max_address_connections=1, header_seconds=600))
+    network = replace(parties.net.network, certificate=tls.tls_certificate.read_text()).served_at(server.url)
+    connect(server)
+    with pytest.raises(CoordinatorUnavailableError, match="--max-address-connections"):
+        fetch_manifest(JoinLine(server.url, ""))
+    provider = FallbackProvider(network.rpc, certificates=network.pinned_endpoints, pauses=())
+    with pytest.raises(ChainUnavailableError, match="--max-address-connections"):
+        provider.request("eth_chainId")
 
 
 def test_requests_count_after_their_client_has_hung_up(

@@ -8,6 +8,7 @@ import pytest
 
 from sentinel_market.coordinator.gateway.addresses import ClientAddress, classify_peer, resolve_forwarded_for
 from sentinel_market.coordinator.gateway.rate_limiter import RateLimiter
+from sentinel_market.coordinator.gateway.shares import SHARE_SECONDS, AddressShares
 from sentinel_market.coordinator.settings import GatewaySettings
 
 SETTINGS = GatewaySettings(trusted_proxies=(ip_network("10.0.0.0/8"), ip_network("127.0.0.2")))
@@ -50,3 +51,14 @@ def test_a_bucket_fills_at_its_rate_up_to_its_burst() -> None:
     assert limiter.acquire("a", 1, now=0.5) == 0
     limiter.charge("a", 24, now=1000)
     assert limiter.acquire("a", 2, now=1000) == 11
+
+
+def test_an_account_raises_the_limits_of_one_address_once_and_for_a_while() -> None:
+    shares = AddressShares()
+    for account in ("alice", "bob", "alice", "alice"):
+        shares.add(account, "192.0.2.1", now=0)
+    assert shares.get_scale("192.0.2.1", now=0) == 1.5
+
+    shares.add("alice", "192.0.2.2", now=10)
+    assert [shares.get_scale(ip, now=10) for ip in ("192.0.2.1", "192.0.2.2", "192.0.2.3")] == [1.25, 1.25, 1]
+    assert [shares.get_scale(ip, now=SHARE_SECONDS) for ip in ("192.0.2.1", "192.0.2.2")] == [1, 1.25]
