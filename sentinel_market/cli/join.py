@@ -139,6 +139,7 @@ def _add_stake(context: CommandContext, consent: Consent, *, wanted_stake: int |
     measurement, unless the stake is a gift of the faucet.
     """
     from sentinel_market.network.chain.staking import add_stake
+    from sentinel_market.network.connect import connect_coordinator
     from sentinel_market.network.funds import missing_stake, prepare_stake
 
     identity = context.keystore.get(consent.name)
@@ -149,6 +150,8 @@ def _add_stake(context: CommandContext, consent: Consent, *, wanted_stake: int |
     needs_transaction = needs_stake or account.hot_key != identity.hot
     if needs_transaction and not account.banned:
         context.require_fit_to_work(identity.name)
+        with connect_coordinator(context.reader) as coordinator:
+            coordinator.require_large_uploads()
         _show_classes(context, consent.options)
     stake_plan = prepare_stake(context.reader, identity, role=consent.options.role, wanted_stake=wanted_stake)
     if not stake_plan.needs_transaction:

@@ -31,7 +31,7 @@ from sentinel_market.network.transport.api import (
     sign_access_token,
 )
 from sentinel_market.network.transport.downloads import Download, Wanted
-from sentinel_market.network.transport.http import HttpClient, Response, Sink
+from sentinel_market.network.transport.http import PROXY_BODY_LIMIT, ConnectionFailedError, HttpClient, Response, Sink
 from sentinel_market.network.transport.partial import PartialDownload
 from sentinel_market.network.transport.tls import client_context
 from sentinel_market.network.transport.transfer import Attempts, Progress
@@ -55,7 +55,7 @@ from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.protocol.status import JobStatuses, SeenStatus, Status
 from sentinel_market.protocol.verdict import ShownVerdict
 from sentinel_market.utils.blobs import JsonModel, digest_blob
-from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError, SpecError
+from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, MalformedError, SpecError
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.text import format_duration
 from sentinel_market.utils.throttle import Throttle
@@ -442,6 +442,14 @@ class CoordinatorClient:
     def send_speed_test(self, num_bytes: int) -> None:
         """Upload up to MAX_SPEED_TEST_BYTES random bytes, which the coordinator drops. The account needs stake."""
         self._request("POST", "/speed-test", body=secrets.token_bytes(num_bytes))
+
+    def require_large_uploads(self) -> None:
+        """Raise ConfigError if a proxy refuses the smallest part of an upload. That needs neither a key nor stake."""
+        # The request has no access token, so the coordinator answers 401. It may hang up before the body has ended.
+        with contextlib.suppress(ConnectionFailedError):
+            response = self._http.request("POST", "/speed-test", headers={}, body=bytes(MIN_PART_BYTES))
+            if response.status == 413:
+                raise ConfigError(f"the coordinator at {self.url} cannot serve a job, because {PROXY_BODY_LIMIT}")
 
     def use_faucet(self, *, account: str, hot_key: str) -> None:
         """Request test tokens for an account, and gas for both keys. Only a test network has a faucet."""

@@ -29,6 +29,10 @@ from sentinel_market.utils.text import escape_controls
 
 _MAX_ERROR_BYTES: Final = 4096
 _CHUNK_BYTES: Final = 256 * 1024
+PROXY_BODY_LIMIT: Final = (
+    "a proxy in front of it limits the size of uploads; ask the network's operator to lift that limit, which in nginx "
+    "is `client_max_body_size 0;`"
+)
 NETWORK_ERRORS: Final = (
     httpcore.TimeoutException,
     httpcore.NetworkError,
@@ -60,8 +64,11 @@ class Response:
 
     @property
     def reason(self) -> str:
-        """The start of an error's body, safe to print."""
-        return escape_controls((self.body or b"").decode(errors="replace")[:300]) or "it gives no reason"
+        """The start of an error's body, safe to print. The coordinator's errors are plain text, and never HTML."""
+        text = (self.body or b"").decode(errors="replace")[:300]
+        if text.lstrip().startswith("<"):
+            return PROXY_BODY_LIMIT if self.status == 413 else "a proxy in front of it answers with an error page"
+        return escape_controls(text) or "it gives no reason"
 
 
 class _RequestDeadline(threading.local):

@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from sentinel_market.network.transport.http import HttpClient
+from sentinel_market.network.transport.http import HttpClient, Response
 from sentinel_market.utils.errors import CoordinatorUnavailableError
 
 
@@ -24,3 +24,11 @@ def test_a_proxy_without_its_coordinator_gives_no_ssl_jargon() -> None:
         with closing(client), pytest.raises(CoordinatorUnavailableError, match="down") as raised:
             client.request("GET", "/manifest", headers={})
     assert "SSL" not in str(raised.value)
+
+
+@pytest.mark.parametrize("status", [413, 502])
+def test_the_error_page_of_a_proxy_is_explained_and_not_printed(status: int) -> None:
+    reason = Response(status, b"<html>\r\n<head><title>Error</title></head>").reason
+    assert "<" not in reason
+    assert ("client_max_body_size" in reason) == (status == 413)
+    assert Response(status, b"the blob is too large").reason == "the blob is too large"
