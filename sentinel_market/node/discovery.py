@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 import logging
+import os
+import platform
+import secrets
 from contextlib import suppress
-from typing import Final
+from pathlib import Path
+from typing import Final, Self
 
 from sentinel_market.network.chain.vault import Account
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.network.transport.api import MAX_WAIT_SECONDS
+from sentinel_market.network.transport.client import RequestRefusedError
 from sentinel_market.node.background_loop import BackgroundLoop
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.listing import LISTING_SECONDS, MAX_AMOUNT, ListedRole, Listing, Machine
 from sentinel_market.protocol.messages import to_printable
-from sentinel_market.utils.errors import ProtocolMismatchError, RecoverableError, TransactionRejectedError
+from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.errors import FatalError, ProtocolMismatchError, RecoverableError, TransactionRejectedError
+from sentinel_market.utils.files import write_atomically
 
 log = logging.getLogger(__name__)
 
@@ -28,6 +35,9 @@ class ListingHeartbeat(BackgroundLoop):
     """A thread that renews a participant's listing at the coordinator, so that quotes can count on it.
 
     Use it as a context manager. Without a measured machine it does nothing.
+
+    The listing also keeps a second copy of the hot key from working. Entering waits while another machine is listed.
+    If that machine stays, this sets `participant.stopping`, and leaving raises FatalError.
 
     Attributes:
         policy: The machine and the price for the next renewal.
@@ -43,6 +53,25 @@ class ListingHeartbeat(BackgroundLoop):
         self._is_busy = False
         self._is_listed = True
         self._stake: int | None = None
+        self._warnings = WarningLog(log)
+        self._instance = ""
+        self._pause = _RENEWAL_SECONDS
+        self._refused_since: float | None = None
+        self._failure: FatalError | None = None
+
+    def __enter__(self) -> Self:
+        if self.policy.machine is not None:
+            self._instance = _identify_machine(self._participant.directory)
+            self._wake.clear()  # The renewal below covers all changes so far.
+            self._renew(self.policy.machine)
+            while self._refused_since is not None and not self._participant.stopping.wait(_RETRY_SECONDS):
+                self._renew(self.policy.machine)
+        return super().__enter__()
+
+    def __exit__(self, *details: object) -> None:
+        super().__exit__(*details)
+        if self._failure is not None:
+            raise self._failure
 
     def set_busy(self, is_busy: bool) -> None:
         """Advertise whether the program is at capacity."""
@@ -63,25 +92,52 @@ class ListingHeartbeat(BackgroundLoop):
         """Publish this machine's listing at regular intervals, and delete it at the end."""
         if self.policy.machine is None:
             return
-        participant = self._participant
-        warnings = WarningLog(log)
-        while not self._closed.is_set():
-            pause = _RENEWAL_SECONDS
-            try:
-                if self._is_listed:
-                    participant.coordinator.put_listing(self._build_listing(self.policy.machine))
-                else:
-                    participant.coordinator.delete_listing(self._role)
-            except ProtocolMismatchError:  # The main thread gets the same error, and reports it.
-                return
-            except (RecoverableError, TransactionRejectedError) as error:
-                warnings.warn(error)
-                pause = _RETRY_SECONDS
-            if self._wake.wait(pause):
+        while self._failure is None:
+            if self._wake.wait(self._pause):
                 self._stake = None  # A claim or a departure changes the free stake.
             self._wake.clear()
+            if self._closed.is_set():
+                break
+            self._renew(self.policy.machine)
         with suppress(RecoverableError, ProtocolMismatchError):  # The listing also expires by itself.
-            participant.coordinator.delete_listing(self._role)
+            self._participant.coordinator.delete_listing(self._role, self._instance)
+
+    def _renew(self, machine: Machine) -> None:
+        """Publish or withdraw the listing once, and choose the pause before the next time."""
+        coordinator = self._participant.coordinator
+        self._pause = _RETRY_SECONDS
+        try:
+            if self._is_listed:
+                coordinator.put_listing(self._build_listing(machine), self._instance)
+            else:
+                coordinator.delete_listing(self._role, self._instance)
+        except ProtocolMismatchError:  # The main thread gets the same error, and reports it.
+            self._pause = _RENEWAL_SECONDS
+        except (RecoverableError, TransactionRejectedError) as error:
+            if isinstance(error, RequestRefusedError) and error.status == 409:
+                self._note_other_machine()
+            else:
+                self._warnings.warn(error)
+        else:
+            self._refused_since = None
+            self._pause = _RENEWAL_SECONDS
+
+    def _note_other_machine(self) -> None:
+        """Stop the program once the other machine has renewed its listing, which proves that it has not crashed."""
+        participant = self._participant
+        now = participant.clock.now()
+        if self._refused_since is None:
+            self._refused_since = now
+            log.warning(
+                "Another machine is listed with this hot key. If it has crashed, its listing expires within %d s.",
+                LISTING_SECONDS,
+            )
+        elif now - self._refused_since > LISTING_SECONDS + _RETRY_SECONDS:
+            self._failure = FatalError(
+                f"another machine runs with the hot key {participant.key.address}; stop that machine first, or give "
+                "this one a key of its own"
+            )
+            participant.stopping.set()
 
     def _build_listing(self, machine: Machine) -> Listing:
         return Listing(
@@ -106,6 +162,14 @@ class ListingHeartbeat(BackgroundLoop):
             stake = self._stake = self._participant.reservable_stake()
         stake = min(stake, MAX_AMOUNT - 1)
         return stake if self.policy.max_stake is None else min(stake, self.policy.max_stake)
+
+
+def _identify_machine(directory: Path) -> str:
+    """Return an id that outlasts a restart. It includes the host's name, because a disk can be cloned."""
+    path = directory / "instance"
+    if not path.exists():
+        write_atomically(path, secrets.token_hex(16))
+    return digest_blob(path.read_bytes() + os.fsencode(platform.node()))[:16]
 
 
 class OpenJobsPoller(BackgroundLoop):

@@ -6,7 +6,7 @@ from typing import Final
 
 __version__ = "0.29.0"
 """The program's version. Every release raises it."""
-PROTOCOL_VERSION: Final = 39
+PROTOCOL_VERSION: Final = 40
 """Raise this whenever a signed message, the job file, the merge, the evidence or the coordinator's API changes."""
 NUMERICS_VERSION: Final = 19
 """Raise this whenever a bit of any step can change, or the pin of torch, transformers, peft or tokenizers does.

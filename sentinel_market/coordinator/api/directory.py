@@ -18,6 +18,9 @@ from sentinel_market.protocol.listing import MAX_LISTING_BYTES, ListedRole, List
 
 router = APIRouter(tags=["Directory"])
 _Role = Annotated[ListedRole, Path(description="The role in which the machine is listed.")]
+_Instance = Annotated[
+    str, Query(max_length=16, description="An id of the sender's machine. While it is listed, any other gets 409.")
+]
 
 
 async def _require_any_role(token: TokenDep, coordinator: CoordinatorDep) -> str:
@@ -50,7 +53,7 @@ async def put_listing(
     gateway: GatewayDep,
     context: ContextDep,
     body: BodyDep,
-    instance: Annotated[str, Query(max_length=16, description="A random id of the sender's process.")] = "",
+    instance: _Instance = "",
 ) -> None:
     """Store or renew the sender's listing. A worker needs the minimum stake, and a verifier must be admitted."""
     gateway.admit_listing(context, account)
@@ -60,13 +63,19 @@ async def put_listing(
     await coordinator.directory.put_listing(account, listing, instance)
 
 
-@router.delete("/listings/{role}", status_code=204, responses=errors(401, 403, 422))
+@router.delete("/listings/{role}", status_code=204, responses=errors(401, 403, 409, 422))
 async def delete_listing(
-    *, role: _Role, account: _MachineAccount, coordinator: CoordinatorDep, gateway: GatewayDep, context: ContextDep
+    *,
+    role: _Role,
+    account: _MachineAccount,
+    coordinator: CoordinatorDep,
+    gateway: GatewayDep,
+    context: ContextDep,
+    instance: _Instance = "",
 ) -> None:
     """Delete the sender's listing."""
     gateway.admit_listing(context, account)
-    await coordinator.directory.delete_listing(account, role)
+    await coordinator.directory.delete_listing(account, role, instance)
 
 
 @router.get("/open-jobs", responses=errors(422))

@@ -50,8 +50,8 @@ class DirectoryService:
         self._open_jobs_lock = asyncio.Lock()
         self._watching_lock = asyncio.Lock()
         self._closed_jobs: set[str] = set()
-        # For each account and role, the ids of the last two processes that have sent its listing.
-        self._instances: dict[tuple[str, str], tuple[str, str]] = {}
+        # For each account and role, the machine that holds its listing, and when that expires.
+        self._holders: dict[tuple[str, str], tuple[str, float]] = {}
         self._is_stopping = False
 
     def end_long_polls(self) -> None:
@@ -59,21 +59,26 @@ class DirectoryService:
         self._is_stopping = True
 
     async def put_listing(self, account: str, listing: Listing, instance: str = "") -> None:
-        """Keep an account's own listing for LISTING_SECONDS. `instance` identifies the sender's process."""
+        """Keep an account's own listing for LISTING_SECONDS. `instance` identifies the sender's machine."""
         if listing.account != account:
             raise HTTPException(403, f"the listing is of {listing.account}, and not of the sender's account")
-        earlier, last = self._instances.get((account, listing.role), ("", ""))
-        if instance not in ("", last):
-            self._instances[account, listing.role] = last, instance
-            if instance == earlier:  # Two processes alternate, which a restart cannot explain.
-                raise HTTPException(409, "another machine runs with the same hot key; stop one of the two")
+        self._require_holder(account, listing.role, instance)
+        self._holders[account, listing.role] = instance, time.monotonic() + LISTING_SECONDS
         await asyncio.to_thread(self._database.listings.put, listing, expires_at=int(time.time()) + LISTING_SECONDS)
         self._invalidate_listings_if_few()
 
-    async def delete_listing(self, account: str, role: ListedRole) -> None:
-        """Mark an account's machine as offline."""
+    async def delete_listing(self, account: str, role: ListedRole, instance: str = "") -> None:
+        """Mark an account's machine as offline, so that another machine can take its place at once."""
+        self._require_holder(account, role, instance)
+        self._holders.pop((account, role), None)
         await asyncio.to_thread(self._database.listings.withdraw, account, role, now=int(time.time()))
         self._invalidate_listings_if_few()
+
+    def _require_holder(self, account: str, role: ListedRole, instance: str) -> None:
+        """Raise HTTPException (409) while another machine holds the listing."""
+        holder, expires_at = self._holders.get((account, role), (instance, math.inf))
+        if holder != instance and time.monotonic() < expires_at:
+            raise HTTPException(409, "another machine runs with the same hot key")
 
     def _invalidate_listings_if_few(self) -> None:
         """Invalidate a short list at once. A long one stays cached, so that stakers cannot force expensive reads."""

@@ -191,7 +191,6 @@ class CoordinatorClient:
         self._account = account
         self._token = (0.0, "")  # The signing time and the token are one tuple, so that threads see a matching pair.
         self._clock_offset = 0.0  # The coordinator's clock is ahead of this machine's by this many seconds.
-        self._instance = secrets.token_hex(8)  # Lets the coordinator detect two processes with the same key.
 
     def limit_bandwidth(self, bits_per_second: int | None) -> None:
         """Throttle the transfers of blobs and tensors, in each direction. Messages and statuses are exempt."""
@@ -409,14 +408,14 @@ class CoordinatorClient:
         """Return a job's verdict and best checkpoint, as the public page shows them."""
         return self._get_json(f"/api/jobs/{job_number}", ShownVerdict, "a job", max_bytes=_MAX_JOB_VIEW_BYTES)
 
-    def put_listing(self, listing: Listing) -> None:
-        """Publish the listing of this account. It expires after LISTING_SECONDS."""
-        path = f"/listings/{listing.role}?instance={self._instance}"
+    def put_listing(self, listing: Listing, instance: str = "") -> None:
+        """Publish the listing of this account for LISTING_SECONDS. Meanwhile, any other `instance` gets status 409."""
+        path = f"/listings/{listing.role}?instance={instance}"
         self._request("PUT", path, body=listing.to_bytes())
 
-    def delete_listing(self, role: ListedRole) -> None:
-        """Withdraw the listing of this account."""
-        self._request("DELETE", f"/listings/{role}")
+    def delete_listing(self, role: ListedRole, instance: str = "") -> None:
+        """Withdraw the listing of this account, unless another `instance` has published it."""
+        self._request("DELETE", f"/listings/{role}?instance={instance}")
 
     def get_listings(self) -> tuple[Listing, ...]:
         """Return the workers and verifiers that are online. The list is public."""

@@ -39,16 +39,20 @@ def test_a_staker_lists_and_removes_only_itself(parties: Parties, server: Server
 
 
 @pytest.mark.parametrize("role", ["worker", "verifier"])
-def test_two_copies_of_a_key_are_told_so_and_a_restart_is_not(parties: Parties, server: Server, role: str) -> None:
+def test_a_listing_belongs_to_one_machine_until_it_is_withdrawn_or_expires(
+    parties: Parties, server: Server, monkeypatch: pytest.MonkeyPatch, role: str
+) -> None:
     party = parties.workers[0] if role == "worker" else parties.verifier
     listing = make_listing(party.account).model_copy(update={"role": role})
-    first = server.client(party)
-    with CoordinatorClient(server.url, server.domain, party.key, account=party.account) as second:
-        for client in (first, second, second):
-            client.put_listing(listing)
-        for client in (first, second):
-            assert get_status(client.put_listing, listing) == 409
-            client.put_listing(listing)
+    client = server.client(party)
+    statuses = [get_status(client.put_listing, listing, machine) for machine in ("first", "second", "second", "first")]
+    assert statuses == [200, 409, 409, 200]
+    assert get_status(client.delete_listing, role, "second") == 409
+    assert client.get_listings() == (listing,)
+
+    client.delete_listing(role, "first")
+    monkeypatch.setattr("sentinel_market.coordinator.services.directory.LISTING_SECONDS", 0)
+    assert [get_status(client.put_listing, listing, machine) for machine in ("second", "third")] == [200, 200]
 
 
 def test_a_wrong_clock_gets_one_warning_and_breaks_nothing(

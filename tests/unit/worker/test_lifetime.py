@@ -1,0 +1,114 @@
+"""When a worker's program starts to work, and when it ends by itself."""
+
+from __future__ import annotations
+
+import shutil
+import threading
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from unittest.mock import MagicMock, Mock
+
+import pytest
+
+from sentinel_market.network.transport.client import RequestRefusedError
+from sentinel_market.node.participant import Participant
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.protocol.listing import LISTING_SECONDS
+from sentinel_market.utils.errors import CoordinatorUnavailableError, FatalError
+from testbed.in_memory import ManualClock
+from testbed.localnet import new_key
+from tests.unit.worker.test_service import CPU
+from worker import service
+from worker.service import WorkerOptions
+
+TAKEN = RequestRefusedError(409, "another machine runs with the same hot key")
+
+
+class SimulatedEvent(threading.Event):
+    """An event whose timed waits move a clock, and take no time."""
+
+    def __init__(self, clock: ManualClock) -> None:
+        super().__init__()
+        self._clock = clock
+
+    def wait(self, timeout: float | None = None) -> bool:
+        if timeout is None:
+            return super().wait()
+        if not self.is_set():
+            self._clock.advance(timeout)
+        return self.is_set()
+
+
+@pytest.fixture
+def participant(tmp_path: Path) -> Participant:
+    clock, key, chain = ManualClock(), new_key(), Mock()
+    chain.network.poll_seconds = chain.network.contact_seconds = 1
+    chain.vault.get_account.return_value.reservable_stake = 1
+    return Participant(
+        chain=chain,
+        coordinator=Mock(),
+        key=key,
+        account=key.address,
+        directory=tmp_path / "jobs",
+        stopping=SimulatedEvent(clock),
+        clock=clock,
+    )
+
+
+@pytest.fixture
+def worker(monkeypatch: pytest.MonkeyPatch, participant: Participant) -> Mock:
+    """The worker behind `serve`. Unless a test changes it, the program stops at its first search for a job."""
+    worker = Mock()
+    worker.resume_slots.return_value = False
+    worker.serve_best_job.side_effect = participant.stopping.set
+    monkeypatch.setattr(service, "Worker", Mock(return_value=worker))
+    monkeypatch.setattr(service, "OpenJobsPoller", MagicMock())
+    monkeypatch.setattr(service, "_run_maintenance", Mock())
+    return worker
+
+
+def serve(participant: Participant, **options: Any) -> None:
+    service.serve(participant, WorkerOptions(policy=JobPolicy(machine=CPU), stop_seconds=0, **options))
+
+
+def test_a_second_copy_of_a_key_stops_before_it_works(participant: Participant, worker: Mock) -> None:
+    outage = CoordinatorUnavailableError("it is down")
+    participant.coordinator.put_listing.side_effect = [TAKEN, outage, *[TAKEN] * 100]
+    with pytest.raises(FatalError, match=participant.key.address):
+        serve(participant)
+    assert not worker.resume_slots.called
+    assert not worker.serve_best_job.called
+
+
+def test_a_new_machine_takes_over_when_the_listing_of_a_crashed_one_expires(
+    participant: Participant, worker: Mock
+) -> None:
+    expires_at = participant.clock.now() + LISTING_SECONDS
+
+    def put_listing(*_: object) -> None:
+        assert not worker.resume_slots.called
+        if participant.clock.now() < expires_at:
+            raise TAKEN
+
+    participant.coordinator.put_listing.side_effect = put_listing
+    serve(participant)
+    assert participant.clock.now() >= expires_at
+    assert worker.serve_best_job.called
+
+
+@pytest.mark.usefixtures("worker")
+def test_a_restart_is_the_same_machine_and_a_new_or_cloned_disk_is_another(
+    participant: Participant, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def start() -> str:
+        participant.stopping.clear()
+        serve(replace(participant, coordinator=(coordinator := Mock())))
+        return coordinator.put_listing.call_args.args[1]
+
+    first, restarted = start(), start()
+    monkeypatch.setattr("platform.node", lambda: "a clone")
+    cloned = start()
+    shutil.rmtree(participant.directory)
+    assert first == restarted
+    assert len({first, cloned, start()}) == 3
