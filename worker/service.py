@@ -68,12 +68,16 @@ class WorkerOptions:
         policy: The owner's minimum pay, and limits on stake and models.
         stop_seconds: The time limit of a graceful shutdown, after which the worker gives up its round.
             None allows for the network's minimum hold and the longest round.
+        exit_seconds: The time after which the worker begins a graceful shutdown, or None for never.
+        exit_idle_seconds: The time without a slot after which the worker stops, or None for never.
     """
 
     job: int | None = None
     slot: int | None = None
     policy: JobPolicy = field(default_factory=JobPolicy)
     stop_seconds: float | None = None
+    exit_seconds: int | None = None
+    exit_idle_seconds: int | None = None
 
 
 def serve(participant: Participant, options: WorkerOptions, trainer_class: type[StageTrainer] = StageTrainer) -> None:
@@ -100,13 +104,15 @@ def serve(participant: Participant, options: WorkerOptions, trainer_class: type[
             heartbeat=heartbeat,
             availability=availability,
             open_jobs=open_jobs,
-            abandoning=_start_stop_timer(participant, options.stop_seconds),
+            abandoning=_start_stop_timer(participant, options),
         )
         with closing(worker):
-            _serve_jobs(worker, participant, heartbeat)
+            _serve_jobs(worker, participant, heartbeat, exit_idle_seconds=options.exit_idle_seconds)
 
 
-def _serve_jobs(worker: Worker, participant: Participant, heartbeat: ListingHeartbeat) -> None:
+def _serve_jobs(
+    worker: Worker, participant: Participant, heartbeat: ListingHeartbeat, *, exit_idle_seconds: int | None
+) -> None:
     """Alternate between work and maintenance until the program stops."""
     warnings = WarningLog(log)
     next_maintenance = 0.0
@@ -130,6 +136,9 @@ def _serve_jobs(worker: Worker, participant: Participant, heartbeat: ListingHear
             worker.rest_if_unavailable()
             next_maintenance = 0.0  # The error may have come after a claim, so look for slots to resume.
             participant.stopping.wait(participant.idle_seconds)
+        if exit_idle_seconds is not None and participant.clock.now() - worker.idle_since >= exit_idle_seconds:
+            log.info("Stopping, because this worker has had no slot for %s.", format_duration(exit_idle_seconds))
+            participant.stopping.set()
 
 
 def _run_maintenance(worker: Worker, participant: Participant, heartbeat: ListingHeartbeat) -> None:
@@ -143,14 +152,17 @@ def _run_maintenance(worker: Worker, participant: Participant, heartbeat: Listin
         )
 
 
-def _start_stop_timer(participant: Participant, seconds: float | None) -> threading.Event:
-    """Return an event that is set when the program has been stopping for too long."""
+def _start_stop_timer(participant: Participant, options: WorkerOptions) -> threading.Event:
+    """Stop the program when its time is up. Return an event that is set when it has been stopping for too long."""
+    seconds = options.stop_seconds
     if seconds is None:
         seconds = participant.chain.deployment.stop_seconds
     abandoning = threading.Event()
 
     def wait() -> None:
-        participant.stopping.wait()
+        if not participant.stopping.wait(options.exit_seconds):
+            log.info("Stopping, because the time of --exit-after is up.")
+            participant.stopping.set()
         abandoning.wait(seconds)
         abandoning.set()
 
@@ -163,6 +175,9 @@ class Worker:
 
     Args:
         abandoning: Ends the work in a slot at once when set, even at the cost of a drop.
+
+    Attributes:
+        idle_since: The time on the participant's clock at which the worker has started, or has last held a slot.
     """
 
     def __init__(
@@ -177,6 +192,7 @@ class Worker:
         abandoning: threading.Event,
     ) -> None:
         self.pay_log = HeldPayLog(participant)
+        self.idle_since = participant.clock.now()
         self._participant = participant
         self._policy = options.policy
         self._trainer_class = trainer_class
@@ -366,6 +382,7 @@ class Worker:
                     mismatch = self._work_and_leave(lease_manager, presence)
         finally:
             self._heartbeat.set_busy(False)
+            self.idle_since = participant.clock.now()
         # After a stop, the record that pays the last steps is still to come. So those steps do not count as unpaid.
         num_steps = 0 if isinstance(lease_manager.reason, StoppedError) else lease_manager.num_steps
         was_unprofitable = isinstance(lease_manager.reason, JobNotWorthwhileError)

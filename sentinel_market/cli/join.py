@@ -94,6 +94,8 @@ def _join(
 
     if role == "verifier" and stake is not None:
         raise ConfigError(f"--stake {stake} is only for workers, because a verifier needs no stake; leave it out")
+    if service and (flags["exit_after"] or flags["exit_when_idle"]):
+        raise ConfigError("--service would restart a worker that exits; leave out --exit-after and --exit-when-idle")
     context.shows_gas = False
     use_join_line(context, line, retry=False)  # `start_patiently` repeats all steps.
     load_libraries(context)

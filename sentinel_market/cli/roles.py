@@ -83,6 +83,18 @@ worker_options = combine_options(
     ),
     click.option("--job", type=click.IntRange(min=1), help="Work only for this job and its successors."),
     click.option("--slot", type=click.IntRange(min=0), help="Claim only this slot."),
+    click.option(
+        "--exit-after",
+        type=click.IntRange(1, 1_000_000),
+        metavar="MINUTES",
+        help="After this time, finish the round, leave the slot and exit.",
+    ),
+    click.option(
+        "--exit-when-idle",
+        type=click.IntRange(1, 1_000_000),
+        metavar="MINUTES",
+        help="Exit after this time without a slot.",
+    ),
 )
 """The options that only workers have."""
 

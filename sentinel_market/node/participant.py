@@ -119,10 +119,12 @@ def open_participant(settings: Settings, name: str, password: str, *, devices: D
 @contextmanager
 def _stop_on_signals(stopping: threading.Event) -> Iterator[None]:
     notice = threading.Timer(_SLOW_STOP_SECONDS, log.warning, [_SLOW_STOP_NOTICE])
+    signalled = threading.Event()  # `stopping` cannot tell, because a program also stops by itself.
 
     def request_stop(*_: object) -> None:
-        if stopping.is_set():
+        if signalled.is_set():
             raise KeyboardInterrupt
+        signalled.set()
         stopping.set()
         notice.start()
 

@@ -40,6 +40,8 @@ class RoleOptions:
         max_stake: The maximum stake that a worker reserves for one slot. None allows all its free stake.
         job: The number of the only job that a worker serves. None allows any job.
         slot: The only slot (one pipeline stage of one replica) that a worker claims. None allows any slot.
+        exit_after: The minutes after which a worker stops. None means never.
+        exit_when_idle: The minutes without a slot after which a worker stops. None means never.
 
     Raises:
         ConfigError: An option is out of range, or does not fit the role.
@@ -58,10 +60,14 @@ class RoleOptions:
     max_stake: int | None = None
     job: int | None = None
     slot: int | None = None
+    exit_after: int | None = None
+    exit_when_idle: int | None = None
 
     def __post_init__(self) -> None:
         if self.role == "verifier" and (self.max_stake, self.job, self.slot) != (None, None, None):
             raise ConfigError("--max-stake, --job and --slot are only for workers; leave them out")
+        if self.role == "verifier" and (self.exit_after or self.exit_when_idle):
+            raise ConfigError("--exit-after and --exit-when-idle are only for workers; leave them out")
         if self.role == "verifier" and (self.hours or self.max_mbps is not None):
             raise ConfigError("--hours and --max-mbps would stall a verifier's jobs; leave them out")
         if self.device.startswith("mps"):
@@ -174,5 +180,12 @@ def serve_role(participant: Participant, options: RoleOptions, policy: JobPolicy
         threading.Thread(target=BACKGROUND_COMPILER.run, args=[options.device], name="compiler", daemon=True).start()
     if options.role == "verifier":
         serve_as_verifier(participant, policy)
-    else:
-        serve(participant, WorkerOptions(job=options.job, slot=options.slot, policy=policy))
+        return
+    worker_options = WorkerOptions(
+        job=options.job,
+        slot=options.slot,
+        policy=policy,
+        exit_seconds=None if options.exit_after is None else 60 * options.exit_after,
+        exit_idle_seconds=None if options.exit_when_idle is None else 60 * options.exit_when_idle,
+    )
+    serve(participant, worker_options)

@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 import threading
+from contextlib import suppress
 from logging.handlers import QueueHandler
 from queue import Queue
 
@@ -51,3 +52,13 @@ def test_a_program_that_is_slow_to_stop_names_the_way_out(monkeypatch: pytest.Mo
     with participant._stop_on_signals(threading.Event()):
         signal.raise_signal(signal.SIGINT)
         assert "second Ctrl-C" in records.get(timeout=60).getMessage()
+
+
+def test_only_a_second_signal_cuts_a_shutdown_short() -> None:
+    stopping, num_survived = threading.Event(), 0
+    stopping.set()  # The worker's time is up.
+    with participant._stop_on_signals(stopping), suppress(KeyboardInterrupt):
+        for _ in range(2):
+            signal.raise_signal(signal.SIGTERM)
+            num_survived += 1
+    assert num_survived == 1

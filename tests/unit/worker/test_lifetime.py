@@ -16,9 +16,10 @@ from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.listing import LISTING_SECONDS
 from sentinel_market.utils.errors import CoordinatorUnavailableError, FatalError
-from testbed.in_memory import ManualClock
+from testbed.in_memory import JOB, ManualClock
 from testbed.localnet import new_key
-from tests.unit.worker.test_service import CPU
+from testbed.scripted_job import FIRST, StartJob
+from tests.unit.worker.test_service import CPU, make_worker
 from worker import service
 from worker.service import WorkerOptions
 
@@ -112,3 +113,45 @@ def test_a_restart_is_the_same_machine_and_a_new_or_cloned_disk_is_another(
     shutil.rmtree(participant.directory)
     assert first == restarted
     assert len({first, cloned, start()}) == 3
+
+
+def test_an_idle_worker_exits_when_it_has_had_no_slot_for_its_time(participant: Participant, worker: Mock) -> None:
+    clock = participant.clock
+    worker.idle_since = clock.now()
+    slot_ends_at = clock.now() + 1000
+
+    def serve_best_job() -> bool:
+        assert clock.now() < slot_ends_at + 1000
+        if clock.now() > slot_ends_at:
+            raise CoordinatorUnavailableError("it is down")
+        worker.idle_since = clock.now()
+        return True
+
+    worker.serve_best_job.side_effect = serve_best_job
+    serve(participant, exit_idle_seconds=60)
+    assert 59 <= clock.now() - slot_ends_at < 60 + participant.idle_seconds
+
+
+def test_a_worker_is_idle_from_the_end_of_its_slot(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
+    job = start_job()
+    worker = make_worker(job.workers[FIRST])
+    started_at = job.clock.now()
+
+    def work(*_: object) -> str:
+        job.clock.advance(500)
+        raise CoordinatorUnavailableError("it is down")
+
+    monkeypatch.setattr(worker, "_work_and_leave", work)
+    with pytest.raises(CoordinatorUnavailableError):
+        worker._hold_slot(job.snapshot.job, job.chain.get_lease(JOB, FIRST))
+    assert worker.idle_since == started_at + 500
+
+
+def test_a_worker_in_a_slot_is_asked_to_stop_when_its_time_is_up(participant: Participant, worker: Mock) -> None:
+    def work_until_stopped() -> None:
+        assert threading.Event.wait(participant.stopping, 30)
+
+    started_at = participant.clock.now()
+    worker.serve_best_job.side_effect = work_until_stopped
+    serve(participant, exit_seconds=3600)
+    assert participant.clock.now() == started_at + 3600
