@@ -87,14 +87,14 @@ class CommandContext:
 
         return TransactionPlan(self._announce)
 
-    def cold_client(self, name: str) -> ChainClient:
-        """Return a client that sends with an identity's cold key."""
+    def cold_client(self, name: str, *, password: str | None = None) -> ChainClient:
+        """Return a client that sends with an identity's cold key. Without a password, `get_password` finds it."""
         from sentinel_market.network.chain.client import ChainClient
 
         # If the key is missing or the chain does not answer, the user need not type a password first.
         self.keystore.get(name)
         self.reader.block_number()
-        key = self.keystore.open_cold(name, self.get_password(name))
+        key = self.keystore.open_cold(name, password or self.get_password(name))
         return ChainClient.connect(self.network, key=key, journal_dir=self.settings.journal_dir, plan=self.plan)
 
     def require_fit_to_work(self, name: str) -> None:

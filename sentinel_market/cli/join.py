@@ -16,6 +16,7 @@ from sentinel_market.cli.common import CommandContext, command, device_option, y
 from sentinel_market.cli.output import format_fields
 from sentinel_market.cli.prompts import confirm, ensure_identity, use_join_line
 from sentinel_market.cli.roles import (
+    check_devices,
     load_libraries,
     parse_role_options,
     running_participant,
@@ -29,6 +30,7 @@ from sentinel_market.utils.errors import ConfigError
 if TYPE_CHECKING:  # These are slow to import.
     from sentinel_market.cli.membership.consent import Consent
     from sentinel_market.cli.membership.roles import RoleOptions
+    from sentinel_market.network.keys.hot_key import HotKey
     from sentinel_market.protocol.listing import ListedRole, Machine
 
 
@@ -70,9 +72,52 @@ def join(context: CommandContext, line: str, *, role: ListedRole, key: str | Non
     resume after Ctrl-C or a crash.
 
     A verifier needs no stake, but waits until the network's owner admits it.
+
+    With SENTINEL_HOT_KEY, which `sentinel fleet` makes, it starts a worker without a question and stores no key.
     """
+    if context.settings.hot_key is not None:
+        _join_fleet(context, line, role=role, key=key, **flags)
+        return
     name = key or role
     start_patiently(context, name, lambda: _join(context, line, role=role, name=name, **flags))
+
+
+def _join_fleet(
+    context: CommandContext,
+    line: str,
+    *,
+    role: ListedRole,
+    key: str | None,
+    stake: str | None,
+    service: bool,
+    **flags: Any,
+) -> None:
+    """Run a worker with the hot key of the environment. Its owner has staked and agreed in `sentinel fleet`."""
+    if role != "worker" or key is not None or stake is not None or service:
+        raise ConfigError(
+            "--as verifier, --key, --stake and --service do not work with SENTINEL_HOT_KEY; unset it, or leave them out"
+        )
+    del flags["yes"]
+
+    from sentinel_market.network.keys.hot_key import HotKey
+
+    hot_key = HotKey.parse(context.settings.hot_key or "")
+    start_patiently(context, hot_key.name, lambda: _serve_fleet(context, line, hot_key, flags))
+
+
+def _serve_fleet(context: CommandContext, line: str, hot_key: HotKey, flags: dict[str, Any]) -> None:
+    from sentinel_market.cli.membership.control import save_options
+    from sentinel_market.cli.membership.roles import serve_role
+    from sentinel_market.node.participant import open_fleet_participant
+
+    use_join_line(context, line, retry=False)
+    options = parse_role_options(context, "worker", **flags)
+    check_devices(context, options.devices)
+    with open_fleet_participant(context.settings, hot_key, devices=options.devices) as participant:
+        participant.coordinator.introduce_account()  # The steps below can take minutes.
+        _show_classes(context, options)
+        save_options(context.settings, hot_key.name, options)
+        serve_role(participant, options)
 
 
 def _join(

@@ -12,7 +12,7 @@ import click
 
 from sentinel_market.cli.errors import EXIT_CODES, run_and_exit
 from sentinel_market.utils.interrupts import repeat_lost_interrupts
-from sentinel_market.utils.settings import VARIABLE_HELP, hide_password
+from sentinel_market.utils.settings import VARIABLE_HELP, hide_secrets
 from sentinel_market.utils.startup import speed_up_imports, with_deterministic_settings
 from sentinel_market.utils.version import VERSION_TEXT
 
@@ -28,6 +28,7 @@ SECTIONS: Final[dict[str, CommandTable]] = {
     },
     "Earn with a machine": {
         "join": ("sentinel_market.cli.join:join", "Set up this machine as a worker or a verifier, and run it."),
+        "fleet": ("sentinel_market.cli.fleet:fleet", "Make staked accounts for workers on rented machines."),
         "run": ("sentinel_market.cli.run:run", "Run a worker, verifier or coordinator that is set up."),
         "doctor": ("sentinel_market.cli.doctor:doctor", "Check a GPU or CPU before you stake with it."),
         "pause": ("sentinel_market.cli.pause:pause", "Finish the current work, and free this machine."),
@@ -105,7 +106,7 @@ def cli() -> None:
 
 def main() -> NoReturn:
     """Run the command line of this process."""
-    hide_password()
+    hide_secrets()
     repeat_lost_interrupts()
     speed_up_imports()
     # By default torch's threads spin while they wait for each other. If another program uses a core, generating one

@@ -117,9 +117,9 @@ def load_libraries(context: CommandContext) -> None:
     """Import torch once for this program and its child processes. Call it before using a device or a password."""
     from sentinel_market.utils.isolation import share_imports_with_launcher
 
-    # Children that share the imports get a copy of this process's memory, so it must hold no password or API key.
+    # Children that share the imports get a copy of this process's memory, so it must hold no password and no key.
     settings = context.settings
-    if settings.password.value is None and not settings.rpc:
+    if settings.password.value is None and settings.hot_key is None and not settings.rpc:
         share_imports_with_launcher("sentinel_market.node.measurement")
 
 
@@ -132,6 +132,17 @@ def start_patiently(context: CommandContext, name: str, start: Callable[[], None
     retry_outages(start, has_joined=lambda: has_joined(context.settings, name))
 
 
+def check_devices(context: CommandContext, devices: Devices) -> None:
+    """Raise ConfigError if a GPU cannot train, and say so if its kind is untested."""
+    if not is_cpu(devices.name):
+        from sentinel_market.node.job_process import native_class
+
+        native_class(devices)
+        warning = describe_untested(devices.name)
+        if warning:
+            context.print_note(warning)
+
+
 @contextmanager
 def running_participant(context: CommandContext, name: str, devices: Devices) -> Iterator[Participant]:
     """Yield the participant of the identity `name`, with logging to the terminal.
@@ -142,13 +153,7 @@ def running_participant(context: CommandContext, name: str, devices: Devices) ->
 
     context.keystore.get(name)
     context.reader.block_number()
-    if not is_cpu(devices.name):
-        from sentinel_market.node.job_process import native_class
-
-        native_class(devices)
-        warning = describe_untested(devices.name)
-        if warning:
-            context.print_note(warning)
+    check_devices(context, devices)
     start_logging()
     with open_participant(context.settings, name, context.get_password(name), devices=devices) as participant:
         yield participant

@@ -47,11 +47,13 @@ class StakePlan:
     risks_own_money: bool
 
 
-def find_shortfalls(chain: ChainClient, account: str, *, money: int, hot_key: str | None = None) -> list[str]:
+def find_shortfalls(
+    chain: ChainClient, account: str, *, money: int, gas: int = 0, hot_key: str | None = None
+) -> list[str]:
     """Describe the transfers needed for the account to hold `money`, and for both of its keys to have enough gas.
 
     A key lacks gas if it has less than half of `gas_reserve`. The user is then asked to fill the whole reserve, so that
-    the request does not come back after a few transactions.
+    the request does not come back after a few transactions. The account needs `gas` on top, which it gives away.
     """
     reserve = gas_reserve(chain)
     shortfalls = []
@@ -60,9 +62,11 @@ def find_shortfalls(chain: ChainClient, account: str, *, money: int, hot_key: st
         missing = money - chain.token.balance_of(account) if address == account else 0
         if missing > 0:
             parts.append(brief_amount(missing, is_needed=True))
-        gas = chain.gas_balance(address)
-        if 2 * gas < reserve:
-            parts.append(f"{format_coin(reserve - gas)} of the chain's coin")
+        given_gas = gas if address == account else 0
+        spare_gas = chain.gas_balance(address) - given_gas
+        if 2 * spare_gas < reserve:
+            margin = given_gas // 4  # The price of gas may rise before the user tries again.
+            parts.append(f"{format_coin(reserve - spare_gas + margin)} of the chain's coin")
         if parts:
             shortfalls.append(f"{' and '.join(parts)} to {address}")
     return shortfalls
@@ -106,21 +110,24 @@ def keeping_gas_filled(chain: ChainClient, coordinator: CoordinatorClient, accou
         done.set()
 
 
-def require_funds(chain: ChainClient, identity: Identity, *, money: int, needs_hot_key: bool) -> None:
+def require_funds(chain: ChainClient, identity: Identity, *, money: int, needs_hot_key: bool, gas: int = 0) -> None:
     """Make sure that the wallet has `money` and the keys have gas. A faucet is used only if something is missing.
+
+    Args:
+        gas: The wei that the account is going to send to others.
 
     Raises:
         ConfigError: Something is still missing. The message says which address needs how much.
         CoordinatorUnavailableError: The faucet refuses.
     """
     hot_key = identity.hot if needs_hot_key else None
-    shortfalls = find_shortfalls(chain, identity.account, money=money, hot_key=hot_key)
+    shortfalls = find_shortfalls(chain, identity.account, money=money, gas=gas, hot_key=hot_key)
     if shortfalls and chain.network.faucet:
         try:
             use_faucet(chain, identity)
         except CoordinatorUnavailableError as error:
             raise CoordinatorUnavailableError(f"{error}; or send {', and '.join(shortfalls)}") from error
-        shortfalls = find_shortfalls(chain, identity.account, money=money, hot_key=hot_key)
+        shortfalls = find_shortfalls(chain, identity.account, money=money, gas=gas, hot_key=hot_key)
     if shortfalls:
         reason = "the faucet gives too little for this" if chain.network.faucet else "this network has no faucet"
         payments = ", and ".join(shortfalls)

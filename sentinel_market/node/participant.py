@@ -20,6 +20,7 @@ from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.funds import keeping_gas_filled
 from sentinel_market.network.keys import Keystore
+from sentinel_market.network.keys.hot_key import HotKey
 from sentinel_market.network.manifest import network_in_use
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.node.clock import Clock
@@ -92,11 +93,36 @@ def open_participant(settings: Settings, name: str, password: str, *, devices: D
     """
     keystore = Keystore(settings.keys_dir)
     account = keystore.get(name).account
+    with keystore.use_hot(name, password) as key:
+        hot_key = HotKey(account, key)
+        with _connect(settings, name, hot_key, devices=devices, is_local=True) as participant:
+            yield participant
+
+
+@contextmanager
+def open_fleet_participant(settings: Settings, hot_key: HotKey, *, devices: Devices) -> Iterator[Participant]:
+    """Like `open_participant`, for a hot key that is only in memory, and whose cold key is on another machine."""
+    with (
+        Keystore(settings.keys_dir).lock_address(hot_key.key.address, owner=hot_key.account),
+        _connect(settings, hot_key.name, hot_key, devices=devices, is_local=False) as participant,
+    ):
+        yield participant
+
+
+@contextmanager
+def _connect(
+    settings: Settings, name: str, hot_key: HotKey, *, devices: Devices, is_local: bool
+) -> Iterator[Participant]:
+    account, key = hot_key.account, hot_key.key
     network = network_in_use(settings)
     with ExitStack() as stack:
-        key = stack.enter_context(keystore.use_hot(name, password))
         chain = stack.enter_context(closing(ChainClient.connect(network, key=key, journal_dir=settings.journal_dir)))
         registered_key = chain.vault.get_account(account).hot_key
+        if registered_key != key.address and not is_local:
+            raise ConfigError(
+                f"SENTINEL_HOT_KEY is not the hot key of {account} on this network; run `sentinel fleet` with this "
+                "join line where the cold keys are, and copy the worker's file again"
+            )
         if registered_key != key.address:
             command = f"stake add {name} 0" if registered_key is None else f"key rotate {name}"
             raise ConfigError(f"the hot key of {name} is not registered; run `sentinel {command}`")

@@ -59,6 +59,10 @@ class SigningKey:
         self._key = PrivateKey(bytes(secret))
         self.address: str = self._key.public_key.to_checksum_address()
 
+    def export_secret(self) -> bytes:
+        """Return the 32 secret bytes, which must never be logged."""
+        return self._key.to_bytes()
+
     def sign(self, digest: bytes) -> bytes:
         """Sign 32 bytes. The signature is deterministic (RFC 6979), and has a low s."""
         if len(digest) != 32:

@@ -22,9 +22,10 @@ from sentinel_market.utils.text import decode_text
 _PASSWORD_FILE_NAME: Final = "password"
 _DEFAULT_MAX_GAS_PRICE: Final = 100.0
 _hidden: dict[str, str] = {}
-"""The variables that `hide_password` has taken out of the environment."""
+"""The variables that `hide_secrets` has taken out of the environment."""
+_HIDDEN_VARIABLES: Final = ("SENTINEL_PASSWORD", "SENTINEL_HOT_KEY")
 _SECRET_VARIABLES: Final = (
-    "SENTINEL_PASSWORD",
+    *_HIDDEN_VARIABLES,
     "SENTINEL_RPC",
     "SENTINEL_COORDINATOR",
     "SENTINEL_DATABASE",
@@ -72,6 +73,9 @@ class Variables(BaseSettings):
     password: str | None = Field(None, repr=False, description="password of the keystores (default: asked for)")
     password_file: _AbsolutePath | None = Field(
         None, description="file whose first line is the password (default: SENTINEL_HOME/password)"
+    )
+    hot_key: str | None = Field(
+        None, repr=False, description="a key from `sentinel fleet`, with which `join` works and asks nothing"
     )
     confirmations: int | None = Field(
         None,
@@ -168,6 +172,7 @@ class Settings:
         coordinator: The URL of the server that stores the jobs' data, or None to use the network file.
         confirmations: How many blocks must follow a transaction before it counts, or None for the network's value.
         max_gas_price: The most that a transaction may pay for a unit of gas, in gwei.
+        hot_key: The unparsed secret of `network.keys.hot_key.HotKey`, or None.
         debug: Whether to show the traceback of a user error.
     """
 
@@ -178,6 +183,7 @@ class Settings:
     confirmations: int | None = None
     max_gas_price: float = _DEFAULT_MAX_GAS_PRICE
     password: PasswordSource = PasswordSource()
+    hot_key: str | None = field(default=None, repr=False)
     debug: bool = False
 
     @classmethod
@@ -217,10 +223,11 @@ class Settings:
         return self.home / "journal"
 
 
-def hide_password() -> None:
-    """Take the password out of the environment, so that no child inherits it. `load_settings` still finds it."""
-    if "SENTINEL_PASSWORD" in os.environ:
-        _hidden["SENTINEL_PASSWORD"] = os.environ.pop("SENTINEL_PASSWORD")
+def hide_secrets() -> None:
+    """Take the password and the hot key out of the environment, so that only `load_settings` finds them."""
+    for name in _HIDDEN_VARIABLES:
+        if name in os.environ:
+            _hidden[name] = os.environ.pop(name)
 
 
 def child_environment() -> dict[str, str]:
@@ -245,6 +252,7 @@ def load_settings() -> Settings:
         confirmations=variables.confirmations,
         max_gas_price=variables.max_gas_price,
         password=replace(defaults.password, value=variables.password, file=variables.password_file),
+        hot_key=variables.hot_key,
         debug=variables.debug,
     )
 
@@ -260,9 +268,8 @@ def read_variables() -> Variables:
         if name.startswith("SENTINEL_") and name not in VARIABLE_HELP:
             problems.append(f"{name} is not one of the settings {', '.join(VARIABLE_HELP)}")
 
-    # The password may be hidden. Unlike the other variables, it also counts when it is empty.
-    password = os.environ.get("SENTINEL_PASSWORD", _hidden.get("SENTINEL_PASSWORD"))
-    overrides: dict[str, Any] = {"SENTINEL_PASSWORD": password}
+    # These may be hidden. Unlike the other variables, they also count when they are empty.
+    overrides: dict[str, Any] = {name: os.environ.get(name, _hidden.get(name)) for name in _HIDDEN_VARIABLES}
     try:
         variables = Variables(**overrides)
     except ValidationError as error:

@@ -122,21 +122,25 @@ class Keystore:
 
     def lock(self, name: str) -> AbstractContextManager[None]:
         """Lock the hot key, because two processes with one key would sign conflicting messages. This never waits."""
+        return self.lock_address(self.get(name).hot, owner=name)
+
+    def lock_address(self, address: str, *, owner: str) -> AbstractContextManager[None]:
+        """Like `lock`, for a hot key that need not be in this folder. The error names its `owner`."""
         return lock_file(
-            self._lock_path(name),
+            self._lock_path(address),
             refusal=lambda pid: KeystoreError(
-                f"the hot key of {name} ({self.get(name).hot}) is in use by another process (pid {pid}); stop that "
+                f"the hot key of {owner} ({address}) is in use by another process (pid {pid}); stop that "
                 "process, or use another identity (`sentinel key new NAME`)"
             ),
         )
 
     def find_user(self, name: str) -> int | None:
         """Return the id of the process that has locked the hot key, or None."""
-        return find_lock_holder(self._lock_path(name))
+        return find_lock_holder(self._lock_path(self.get(name).hot))
 
-    def _lock_path(self, name: str) -> Path:
+    def _lock_path(self, address: str) -> Path:
         """Name the lock after the address, so that a copy of the key under another name shares the lock."""
-        return self.directory / "locks" / f"{self.get(name).hot.lower()}.lock"
+        return self.directory / "locks" / f"{address.lower()}.lock"
 
     @contextmanager
     def use_hot(self, name: str, password: str) -> Iterator[SigningKey]:

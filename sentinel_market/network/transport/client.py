@@ -442,6 +442,12 @@ class CoordinatorClient:
         """Upload up to MAX_SPEED_TEST_BYTES random bytes, which the coordinator drops. The account needs stake."""
         self._request("POST", "/speed-test", body=secrets.token_bytes(num_bytes))
 
+    def introduce_account(self) -> None:
+        """Make the coordinator count this staked account toward its address's limits. A full address is an outage."""
+        response = self._request("POST", "/speed-test", body=b"", allowed=(429,))
+        if response.status == 429:
+            raise CoordinatorUnavailableError(f"the coordinator at {self.url} is busy: {response.reason}")
+
     def require_large_uploads(self) -> None:
         """Raise ConfigError if a proxy refuses the smallest part of an upload. That needs neither a key nor stake."""
         # The request has no access token, so the coordinator answers 401. It may hang up before the body has ended.

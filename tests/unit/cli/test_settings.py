@@ -13,7 +13,7 @@ from sentinel_market.utils.settings import (
     VARIABLE_HELP,
     Settings,
     environment_without_settings,
-    hide_password,
+    hide_secrets,
     load_settings,
 )
 
@@ -106,8 +106,17 @@ def test_a_password_is_taken_as_it_is_also_when_hidden(password: str, monkeypatc
     monkeypatch.setattr("sentinel_market.utils.settings._hidden", {})
     monkeypatch.setenv("SENTINEL_PASSWORD", password)
     assert load_settings().password.read() == password
-    hide_password()
+    hide_secrets()
     assert load_settings().password.read() == password
+
+
+def test_the_hot_key_is_neither_shown_nor_inherited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sentinel_market.utils.settings._hidden", {})
+    monkeypatch.setenv("SENTINEL_HOT_KEY", "hunter2")
+    hide_secrets()
+    assert "SENTINEL_HOT_KEY" not in os.environ
+    assert load_settings().hot_key == "hunter2"
+    assert "hunter2" not in repr(load_settings())
 
 
 @pytest.mark.parametrize("name", ["SENTINEL_RPC", "SENTINEL_COORDINATOR", "SENTINEL_PASWORD"])
@@ -121,7 +130,7 @@ def test_an_error_is_one_line_without_secrets(name: str, url: str) -> None:
 
 
 def test_empty_and_lower_case_variables_are_ignored() -> None:
-    empty = {name: "" for name in VARIABLE_HELP if name != "SENTINEL_PASSWORD"}
+    empty = {name: "" for name in VARIABLE_HELP if name not in ("SENTINEL_PASSWORD", "SENTINEL_HOT_KEY")}
     assert load_from(empty | {"sentinel_debug": "1", "debug": "1"}) == load_from({})
 
 

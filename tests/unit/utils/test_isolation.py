@@ -20,7 +20,7 @@ def preload(*_, **__):
     pass
 
 isolation._preload = preload
-settings.hide_password()
+settings.hide_secrets()
 load_libraries(types.SimpleNamespace(settings=settings.load_settings()))
 if psutil.Process().children():
     print(isolation.run_isolated(eval, "__import__('sys').modules['__main__'].preload.__name__", timeout=60))
@@ -30,7 +30,12 @@ if psutil.Process().children():
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("variables", "is_forked"),
-    [({}, True), ({"SENTINEL_PASSWORD": "secret"}, False), ({"SENTINEL_RPC": "https://node.example/secret"}, False)],
+    [
+        ({}, True),
+        ({"SENTINEL_PASSWORD": "secret"}, False),
+        ({"SENTINEL_RPC": "https://node.example/secret"}, False),
+        ({"SENTINEL_HOT_KEY": "secret"}, False),
+    ],
 )
 def test_children_are_forks_of_the_program_only_if_it_holds_no_secret(
     variables: dict[str, str], is_forked: bool, tmp_path: Path

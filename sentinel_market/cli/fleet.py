@@ -1,0 +1,130 @@
+"""`sentinel fleet`: make staked accounts for workers on rented machines. The logic is in `network/fleet.py`."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from sentinel_market.cli.common import CommandContext, command, yes_option
+from sentinel_market.cli.output import format_paragraph
+from sentinel_market.cli.prompts import confirm, describe_backup, ensure_identity, use_join_line
+from sentinel_market.utils.amounts import show_amount
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.text import format_count
+
+if TYPE_CHECKING:  # These are slow to import.
+    from sentinel_market.network.fleet import Funding
+    from sentinel_market.network.keys import Identity
+
+_GAS_PER_FEES: Final = 100
+"""A worker gets over this many times as much gas as the transfers to that worker cost."""
+
+
+@command("fleet", example="sentinel fleet https://market.example:8700#DIGEST --workers 50 --stake 2")
+@click.argument("line")
+@click.option("--workers", type=click.IntRange(1, 1000), metavar="N", required=True, help="Number of workers.")
+@click.option(
+    "--stake", metavar="AMOUNT", help="Stake of each worker. Default: 50, or the network's minimum if that is more."
+)
+@click.option(
+    "--key",
+    metavar="NAME",
+    default="fleet",
+    show_default=True,
+    help="Identity that pays, which is created if needed. The workers are NAME-1, NAME-2 and so on.",
+)
+@click.option("--recipient", metavar="ADDRESS", help="Address that gets all withdrawals. Default: the one that pays.")
+@yes_option
+def fleet(
+    context: CommandContext, line: str, *, workers: int, stake: str | None, key: str, recipient: str | None, yes: bool
+) -> None:
+    """Make staked accounts for workers on rented machines, and keep their cold keys here.
+
+    Each worker gets stake, gas, and a file with its SENTINEL_HOT_KEY for `sentinel join`. Rerun the command to
+    resume after Ctrl-C or a crash, to add workers, or to refill their gas.
+    """
+    from sentinel_market.network.connect import connect_coordinator
+    from sentinel_market.network.fleet import plan_funding
+    from sentinel_market.network.funds import require_can_receive, require_funds
+
+    context.shows_gas = False
+    context.keystore.path(f"{key}-{workers}", "cold")  # This checks the longest name before any key is made.
+    use_join_line(context, line)
+    chain = context.reader
+    wanted_stake = None if stake is None else context.parse_amount(stake)
+    with connect_coordinator(chain) as coordinator:
+        coordinator.require_large_uploads()
+    payer = ensure_identity(context, key)
+    recipient = context.resolve_account(recipient or key)
+
+    fundings = {}
+    for worker in _make_workers(context, payer, workers):
+        if chain.vault.get_account(worker.account).banned:
+            context.print_note(f"{worker.name} is banned, so it gets nothing.")
+        else:
+            fundings[worker] = plan_funding(chain, worker, wanted_stake)
+    require_can_receive(chain, recipient, keystore=context.keystore)
+    money = sum(funding.money for funding in fundings.values())
+    gas = sum(sum(funding.gas.values()) for funding in fundings.values())
+    fees = gas // _GAS_PER_FEES
+    try:
+        require_funds(chain, payer, money=money, gas=gas + fees, needs_hot_key=False)
+    except ConfigError as error:
+        raise ConfigError(f"{error}, or choose fewer --workers or a lower --stake") from None
+
+    context.print_note(format_paragraph(_describe_terms(payer, recipient, money=money, gas=gas)))
+    if not yes and not confirm(f"Prepare {format_count(len(fundings), 'worker')}?", otherwise="nothing was sent"):
+        context.print_result([], "Nothing was sent.")
+        return
+    files = _prepare_workers(context, payer, fundings, recipient=recipient)
+    context.print_result(
+        [vars(worker) | {"file": file} for worker, file in files.items()],
+        "Give each machine a different one of the files, and run `sentinel join` there.\n"
+        f"The fleet's money is lost with this home. {describe_backup(context)}",
+    )
+
+
+def _make_workers(context: CommandContext, payer: Identity, count: int) -> list[Identity]:
+    """Return the workers' identities, after making the keys that they lack with the payer's password."""
+    password = context.get_password(payer.name)
+    context.keystore.open_cold(payer.name, password)  # A mistyped password must not encrypt new keys.
+    names = [f"{payer.name}-{number}" for number in range(1, count + 1)]
+    for name in names:
+        if not context.keystore.has(name):
+            context.keystore.complete(name, password)
+            context.print_note(f"Created the key {name}.")
+    return [context.keystore.get(name) for name in names]
+
+
+def _describe_terms(payer: Identity, recipient: str, *, money: int, gas: int) -> str:
+    from sentinel_market.network.chain.plan import format_coin
+
+    return (
+        f"{payer.name} sends {show_amount(money)} for stake, and {format_coin(gas)} of the chain's coin for gas. All "
+        f"pay and all withdrawn stake go to {recipient}. A machine's host can read its hot key. With that key, the "
+        "host can take the gas and get the stake slashed, as faulty hardware can too, but cannot redirect the pay."
+    )
+
+
+def _prepare_workers(
+    context: CommandContext, payer: Identity, fundings: dict[Identity, Funding], *, recipient: str
+) -> dict[Identity, Path]:
+    """Fund one worker after another, and return their files. A file is written last, so its key is ready to work."""
+    from sentinel_market.network.fleet import fund_worker, write_environment_file
+    from sentinel_market.network.keys.hot_key import HotKey
+
+    password = context.get_password(payer.name)
+    payer_chain = context.cold_client(payer.name)
+    files = {}
+    for worker, funding in fundings.items():
+        hot_key = HotKey(worker.account, context.keystore.open_hot(worker.name, password))
+        with closing(context.cold_client(worker.name, password=password)) as worker_chain:
+            fund_worker(payer_chain, worker_chain, funding, hot_key=worker.hot, recipient=recipient)
+            context.plan.acknowledge()
+        files[worker] = context.settings.home / "fleet" / f"{worker.name}.env"
+        write_environment_file(files[worker], hot_key)
+        context.print_note(f"{worker.account} is ready: {files[worker]}")
+    return files
