@@ -22,7 +22,7 @@ async function saveDownTo(lastCard, path) {
 try {
   await page.goto(`${url}/#/job/1`);
   await page.getByText("Finished").first().waitFor();
-  await saveDownTo(card("Findings"), "page-job.png");
+  await saveDownTo(card("Loss"), "page-job.png");
 
   await page.getByRole("link", { name: "Case " }).first().click();
   await page.mouse.move(0, 0); // A chart shows the values under the pointer.

@@ -90,16 +90,18 @@ class IndexHead:
 
 @dataclass(frozen=True, kw_only=True)
 class AccountHistory:
-    """An account's totals over all jobs.
+    """An account's totals in one job, or over all jobs.
 
     Attributes:
         pay: The amount and the steps of its pay as a worker, for each field of `StepTotals`.
         earned: Its released pay, rewards and fees, without refunds.
+        slashed: The stake that it has lost in slashes.
     """
 
     pay: dict[str, tuple[int, int]]
     earned: int = 0
     burnt_deposits: int = 0
+    slashed: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -55,6 +55,7 @@ _MAX_METRIC: Final = 2**53 - 1
 _Metric = Annotated[int, Field(ge=-_MAX_METRIC, le=_MAX_METRIC)]
 _OMIT_NONE: Final = Field(exclude_if=lambda value: value is None)
 MAX_EMA_POINTS: Final = 48
+MAX_WORKER_CURVES: Final = 4
 MAX_FINDINGS: Final = 16
 """The most findings in the message of a round. With one for each slot, it could exceed `MAX_MESSAGE_BYTES`."""
 _MAX_MILLIONTHS: Final = 10**10
@@ -275,6 +276,19 @@ class EmaHistory(JsonModel):
     ]
 
 
+class WorkerCheck(JsonModel):
+    """What the EMA check has seen of one worker in a round. The web page shows it, and no decision uses it.
+
+    Attributes:
+        strikes: The worker's strikes at the end of the round.
+        curves: Some metrics of the tensors that the worker has sent. See `verification.ema_curves.summarize_workers`.
+    """
+
+    worker: LeaseId
+    strikes: Annotated[Uint16, Field(exclude_if=operator.not_)] = 0
+    curves: Annotated[tuple[EmaHistory, ...], Field(max_length=MAX_WORKER_CURVES, fail_fast=True)]
+
+
 class Reason(JsonModel):
     """Why the verifier drops a worker or ends a job. `details` has the finding or the error, for display only."""
 
@@ -322,7 +336,7 @@ class RoundMessage(_JobMessage):
         drops: The reason for each worker in `record.dropped`.
         findings: The refused step of each dropped worker that has one, up to `MAX_FINDINGS` of them.
         failure: The reason why the job cannot go on, if the record ends it early.
-        ema: The EMA distances of the steps that the record pays. See `verification.ema_curves.summarize_curves`.
+        checks: The strikes and the metrics of each worker of the round, paid or not.
     """
 
     kind: Literal["round"] = "round"
@@ -335,7 +349,7 @@ class RoundMessage(_JobMessage):
         tuple[Finding, ...], Field(max_length=MAX_FINDINGS, fail_fast=True, exclude_if=operator.not_)
     ] = ()
     failure: Annotated[Reason | None, _OMIT_NONE] = None
-    ema: Annotated[tuple[EmaHistory, ...], Field(max_length=MAX_EMA_POINTS, fail_fast=True)] = ()
+    checks: Annotated[tuple[WorkerCheck, ...], Field(max_length=MAX_SLOTS, fail_fast=True)] = ()
 
     @property
     def blobs(self) -> tuple[str, ...]:

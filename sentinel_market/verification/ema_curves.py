@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections import defaultdict, deque
-from collections.abc import Iterable, Sequence
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from sentinel_detector import Metric, Observation
-from sentinel_market.protocol.messages import MAX_EMA_POINTS, EmaHistory, encode_ema_value
+from sentinel_market.protocol.market import LeaseId
+from sentinel_market.protocol.messages import (
+    MAX_EMA_POINTS,
+    MAX_WORKER_CURVES,
+    EmaHistory,
+    WorkerCheck,
+    encode_ema_value,
+)
 
 _SUMMARY_METRICS: Final = ("l1", "input_cosine", "token_cosine", "target_cosine")
 _TITLES: Final = {
@@ -56,11 +63,13 @@ class Curves:
         self._is_logarithm = {metric.name: metric.log_scale for metric in metrics}
         self._points: dict[_Curve, deque[_Point]] = {}
         self._this_round: set[_Curve] = set()
+        self._flagged: dict[int, _Curve] = {}  # By stage, the curve of its newest flag in this round.
         self._first_cursor = 0
 
     def begin_round(self) -> None:
-        """Leave the points so far out of `summarize_curves`. The history of a flag still has them."""
+        """Leave the points so far out of `list_round`. The history of a flag still has them."""
         self._this_round.clear()
+        self._flagged.clear()
 
     def add(self, cursor: int, tensor: str, observation: Observation) -> None:
         """Add the metrics of a tensor. Of a step's microbatches, the one nearest to its thresholds is kept."""
@@ -86,34 +95,39 @@ class Curves:
             if not lower <= value <= upper:
                 side, threshold = ("below", lower) if value < lower else ("above", upper)
                 details = f"{get_metric_title(metric)} {value:.3g}, {side} the threshold {threshold:.3g}, {place}"
-                curve = self._get_curve(tensor, observation, metric)
+                curve = self._flagged[observation.stage] = self._get_curve(tensor, observation, metric)
                 return details, _to_history(curve, self._points[curve])
         return f"{observation.reason}, {place}", None
 
-    def list_round(self) -> list[tuple[_Curve, _Point]]:
-        """Return the points since `begin_round`."""
-        points = [(curve, point) for curve in self._this_round for point in self._points[curve]]
-        return [(curve, point) for curve, point in points if point.cursor >= self._first_cursor]
+    def list_round(self, stage: int) -> dict[_Curve, list[_Point]]:
+        """Return a stage's points since `begin_round`: its L1 distance, its cosines, and its last flagged metric."""
+        shown = {curve for curve in self._this_round if curve.stage == stage and curve.metric in _SUMMARY_METRICS}
+        if stage in self._flagged:
+            shown.add(self._flagged[stage])
+        points = {}
+        for curve in sorted(shown)[:MAX_WORKER_CURVES]:
+            points[curve] = [point for point in self._points[curve] if point.cursor >= self._first_cursor]
+        return {curve: recent for curve, recent in points.items() if recent}
 
     def _get_curve(self, tensor: str, observation: Observation, metric: str) -> _Curve:
         return _Curve(observation.stage, tensor, metric, self._is_logarithm[metric])
 
 
-def summarize_curves(replicas: Iterable[Curves]) -> tuple[EmaHistory, ...]:
-    """Return this round's L1 distances and cosines of each tensor, in at most MAX_EMA_POINTS points altogether.
+def summarize_workers(
+    rounds: Mapping[LeaseId, Mapping[_Curve, Sequence[_Point]]], strikes: Mapping[LeaseId, int]
+) -> tuple[WorkerCheck, ...]:
+    """Return the strikes and the curves of each worker that has either, from its `Curves.list_round`.
 
-    Where one point stands for several steps or replicas, it is the one nearest to its thresholds. A pipeline with more
-    curves than points keeps those of its first stages.
+    The curves share MAX_EMA_POINTS points, but each gets at least one. Where a point stands for several steps, it is
+    the one nearest to its thresholds.
     """
-    points: defaultdict[_Curve, list[_Point]] = defaultdict(list)
-    for curves in replicas:
-        for curve, point in curves.list_round():
-            if curve.metric in _SUMMARY_METRICS:
-                points[curve].append(point)
-
-    kept = sorted(points)[:MAX_EMA_POINTS]
-    num_points = MAX_EMA_POINTS // max(1, len(kept))
-    return tuple(_to_history(curve, _thin_out(points[curve], num_points)) for curve in kept)
+    num_curves = sum(len(curves) for curves in rounds.values())
+    num_points = max(1, MAX_EMA_POINTS // max(1, num_curves))
+    checks = []
+    for worker, curves in rounds.items():
+        histories = tuple(_to_history(curve, _thin_out(points, num_points)) for curve, points in curves.items())
+        checks.append(WorkerCheck(worker=worker, strikes=strikes.get(worker, 0), curves=histories))
+    return tuple(check for check in checks if check.strikes or check.curves)
 
 
 def _make_point(cursor: int, observation: Observation, curve: _Curve) -> _Point:

@@ -31,10 +31,10 @@ from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.engine.values.codecs.boundaries import get_codec
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import EmaHistory
+from sentinel_market.protocol.messages import EmaHistory, WorkerCheck
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.verification.boundary_metrics import METRICS
-from sentinel_market.verification.ema_curves import Curves, summarize_curves
+from sentinel_market.verification.ema_curves import Curves, summarize_workers
 
 WARMUP_STEPS: Final = 9
 """A job's first steps meet no thresholds. With several microbatches read in a step, the warm-up is shorter."""
@@ -280,9 +280,13 @@ class StrikeCheck:
             if members in replica.strike_outs:
                 replica.detector.rebuild_baselines(learner.detector)
 
-    def summarize(self, replicas: Iterable[Members]) -> tuple[EmaHistory, ...]:
-        """Return this round's curves of some replicas of `begin_round`. See `ema_curves.summarize_curves`."""
-        return summarize_curves(self._replicas[members].curves for members in replicas)
+    def summarize(self, replicas: Iterable[Members]) -> tuple[WorkerCheck, ...]:
+        """Return the strikes and this round's curves of the workers of some replicas of `begin_round`."""
+        rounds = {}
+        for members in replicas:
+            for stage, worker in enumerate(members):
+                rounds[worker] = self._replicas[members].curves.list_round(stage)
+        return summarize_workers(rounds, {strikes.worker: strikes.count for strikes in self._strikes.values()})
 
     def to_bytes(self) -> bytes:
         """Return the baselines and the strikes, without the curves. Each replica takes up to about 2 MB."""

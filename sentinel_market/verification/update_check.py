@@ -6,6 +6,7 @@ import math
 import secrets
 import sys
 from collections import defaultdict
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -16,8 +17,8 @@ from sentinel_detector import Detector, Metric, Observation, Sample
 from sentinel_detector.metrics import L1, L2, NORM, SLICED_WASSERSTEIN
 from sentinel_market.engine.values.codecs.gradients import BLOCK_SIZE, QuantizedGradient
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import EmaHistory
-from sentinel_market.verification.ema_curves import Curves, summarize_curves
+from sentinel_market.protocol.messages import WorkerCheck
+from sentinel_market.verification.ema_curves import Curves, summarize_workers
 from sentinel_market.verification.strikes import Outlier
 
 WARMUP_UPDATES: Final = 9
@@ -139,9 +140,10 @@ class UpdateCheck:
         """Add a flagged update to the baselines, after its replay has passed."""
         self._observe(result, is_trusted=True)
 
-    def summarize(self) -> tuple[EmaHistory, ...]:
-        """Return the curves since `begin_round`. See `ema_curves.summarize_curves`."""
-        return summarize_curves(self._curves.values())
+    def summarize(self, workers: Iterable[LeaseId]) -> tuple[WorkerCheck, ...]:
+        """Return the curves since `begin_round` of some workers of a job with one stage."""
+        rounds = {worker: self._curves[worker.slot].list_round(stage=0) for worker in workers}
+        return summarize_workers(rounds, strikes={})
 
     def _observe(self, update: UpdateResult, *, is_trusted: bool) -> Observation:
         extras: dict[str, Any] = {} if update.loss is None else {"loss": update.loss.expand(len(update.blocks))}

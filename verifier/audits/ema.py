@@ -6,7 +6,7 @@ import logging
 from collections.abc import Collection, Sequence
 
 from sentinel_market.engine.config.training import training_config
-from sentinel_market.protocol.messages import EmaHistory
+from sentinel_market.protocol.messages import WorkerCheck
 from sentinel_market.protocol.rounds import RoundPlan
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.files import write_atomically
@@ -50,6 +50,8 @@ class EmaChecks:
             self.strikes.begin_round([replica.members for replica in plan.replicas], merged=self.merged)
             write_atomically(self._file, self.strikes.to_bytes())
 
-    def summarize(self, replicas: Sequence[Members]) -> tuple[EmaHistory, ...]:
-        """Return this round's curves for the web page: those of the tensors, or with one stage, of the updates."""
-        return self.updates.summarize() if self.strikes is None else self.strikes.summarize(replicas)
+    def summarize(self, replicas: Sequence[Members]) -> tuple[WorkerCheck, ...]:
+        """Return this round's check of each worker: that of its tensors, or with one stage, that of its update."""
+        if self.strikes is None:
+            return self.updates.summarize(worker for (worker,) in replicas)
+        return self.strikes.summarize(replicas)

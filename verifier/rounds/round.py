@@ -431,7 +431,7 @@ class Round:
             drops=tuple(end.dropped[worker] for worker in record.dropped),
             findings=tuple(findings[worker] for worker in record.faulty if worker in findings)[:MAX_FINDINGS],
             failure=end.failure,
-            ema=ema_checks.summarize([tracker.members for tracker in paid]),
+            checks=ema_checks.summarize([tracker.members for tracker in self.trackers]),
         )
 
         # Only the last checkpoint's tensors go with the message, because the others can be rebuilt from the updates.

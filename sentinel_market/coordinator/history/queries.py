@@ -169,15 +169,23 @@ class History:
         rows = self._fetch(select(INDEX_EVENTS.c.account).filter_by(job=job_id, kind="claimed", **vars(lease)))
         return rows[0].account if rows else None
 
-    def get_account(self, account: str) -> AccountHistory:
-        """Return an account's totals over all jobs."""
-        query = select(INDEX_TOTALS).filter_by(day=ALL_DAYS, account=account, job=ALL_JOBS)
+    def get_account(self, account: str, *, job_id: str = ALL_JOBS) -> AccountHistory:
+        """Return an account's totals, in one job or in all."""
+        query = select(INDEX_TOTALS).filter_by(day=ALL_DAYS, account=account, job=job_id)
         rows = self._fetch(query)
         totals = {row.kind: (int(row.amount), row.steps) for row in rows}
         pay = {state: totals.get(state, (0, 0)) for state in get_args(UnreleasedPay)}
         pay["released"] = totals.get("worker", (0, 0))
         burnt_deposits, _ = totals.get("dropped", (0, 0))
-        return AccountHistory(pay=pay, earned=_sum_pay(rows)["earned"], burnt_deposits=burnt_deposits)
+        slashed, _ = totals.get("slashed", (0, 0))
+        return AccountHistory(pay=pay, earned=_sum_pay(rows)["earned"], burnt_deposits=burnt_deposits, slashed=slashed)
+
+    def list_account_events(self, account: str, job_ids: Sequence[str], *, limit: int) -> list[Event]:
+        """Return the newest events about an account in some jobs, with its rewards but without other payments."""
+        kinds = (*get_args(JobEventKind), "reporter", "countersigner")
+        query = select(INDEX_EVENTS).where(INDEX_EVENTS.c.job.in_(job_ids), INDEX_EVENTS.c.kind.in_(kinds))
+        rows = self._fetch(query.filter_by(account=account).order_by(INDEX_EVENTS.c.id.desc()).limit(limit))
+        return [decode_event(row) for row in rows]
 
     def list_account_jobs(self, account: str, *, limit: int = 20) -> list[AccountJob]:
         """Return an account's roles, steps and earnings in its newest jobs."""

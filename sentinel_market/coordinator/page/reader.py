@@ -35,13 +35,14 @@ from sentinel_market.coordinator.page.views.job import (
     summarize_job,
 )
 from sentinel_market.coordinator.page.views.market import MarketView, build_listing_view, build_market_view
+from sentinel_market.coordinator.page.views.rounds import describe_events
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.engine.config.metrics import ValidationPoint, find_best
 from sentinel_market.engine.config.spec import PPM
 from sentinel_market.protocol.held_pay import explain_held_pay
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing
-from sentinel_market.protocol.market import Job, Report
+from sentinel_market.protocol.market import Job, LeaseId, Report
 from sentinel_market.protocol.messages import Finding
 from sentinel_market.protocol.verdict import Verdict, describe_doubts, judge_job
 from sentinel_market.protocol.waits import Wait
@@ -67,6 +68,7 @@ class ViewReader:
         self._history = coordinator.history
         self._stalls = coordinator.stalls
         self._audits = coordinator.audits
+        self._chain_id = self._chain.network.chain_id
         self._fee_bps = self._chain.deployment.coordinator_fee_bps
 
     def read_market(self, listings: Sequence[Listing], open_jobs: Sequence[Job]) -> MarketView:
@@ -99,7 +101,7 @@ class ViewReader:
         jobs = self._history.list_jobs(before=num_jobs + 1 - (page - 1) * JOBS_PER_PAGE, limit=JOBS_PER_PAGE)
         return JobListView(jobs=self._summarize_all(jobs), page=page, num_pages=num_pages, num_jobs=num_jobs)
 
-    def read_job(self, number: int) -> JobDetailView:
+    def read_job(self, number: int, worker: LeaseId | None = None) -> JobDetailView:
         """Return the view of a job. If the chain has halted, use the indexed job, which has no roster or pool."""
         before = min(number + 1, 2**53)  # A stranger's number can exceed the database's integers.
         newest = self._history.list_jobs(before=before, limit=1) if self._stalls.measure_halt() else []
@@ -114,8 +116,11 @@ class ViewReader:
         accusations = self._list_accusations(job)
         parties = [pool.organizer if pool else job.submitter, job.terms.verifier]
         parties += [accusation.worker for accusation in accusations]
-        parties += [event.account for event in events if event.account is not None]
         parties += [slot.newest.worker for slot in job.slots if slot.newest is not None]
+        parties += [event.account for event in events if event.account is not None]
+        accounts = self._history.list_workers(job.id)
+        parties += reversed(accounts.values())
+        accused = {accusation.worker for accusation in accusations}
         progress = FeedProgress(
             record=record,
             wait=self._explain_wait(job, spec),
@@ -132,9 +137,13 @@ class ViewReader:
             messages=self._database.progress.list_round_messages(job.id, recorded_steps=job.recorded_steps),
             audits=self._audits.jobs.get(job.number),
             events=events,
+            accounts=accounts,
+            totals={account: self._history.get_account(account, job_id=job.id) for account in accused},
             names=self._find_names(parties),
         )
-        return build_job_view(job, spec, progress, pool=pool, fee_bps=self._fee_bps)
+        return build_job_view(
+            job, spec, progress, pool=pool, fee_bps=self._fee_bps, chain_id=self._chain_id, worker=worker
+        )
 
     def read_account(self, address: str) -> AccountView:
         """Return the view of a checksummed address."""
@@ -155,6 +164,9 @@ class ViewReader:
         account_jobs = history.list_account_jobs(address, limit=_MAX_ROWS)
         reasons = {row.job.number: self._explain_late_pay(row.job, address) for row in account_jobs if row.held}
         pay = {state: PayView(amount=show_amount(amount), steps=steps) for state, (amount, steps) in totals.pay.items()}
+        numbers = {row.job.id: row.job.number for row in account_jobs}
+        events = history.list_account_events(address, list(numbers), limit=_MAX_ROWS)
+        event_views = describe_events(events, (), self._chain_id)
         machines = []
         for listing, expires_at in self._database.listings.find_last([address]):
             offline_since = None if expires_at > time.time() else expires_at
@@ -174,7 +186,9 @@ class ViewReader:
             unbonding=show_amount(account.unbonding),
             unbonding_ends_at=account.unbonding_ends_at if account.unbonding else None,
             burnt_deposits=show_amount(totals.burnt_deposits),
+            slashed=show_amount(totals.slashed),
             drops=history.list_drops(address),
+            events=[(numbers[event.job], view) for event, view in zip(events, event_views, strict=True)],
             reservations=reservations,
             jobs=[build_job_row(row) for row in account_jobs],
             reports=[build_report_view(row) for row in cases],
@@ -218,7 +232,8 @@ class ViewReader:
         judges = [] if accusation.case is None else [ruling.verifier for ruling in accusation.case.rulings]
         names = self._find_names([accusation.worker, accusation.reporter, *judges])
         rewards = self._history.list_rewards(accusation.id)
-        return build_case_view(accusation, job, rewards, spec=self._history.get_spec(job.id), names=names)
+        spec = self._history.get_spec(job.id)
+        return build_case_view(accusation, job, rewards, spec=spec, names=names, chain_id=self._chain_id)
 
     def _find_names(self, accounts: Iterable[str]) -> dict[str, str]:
         """Return the name in the newest listing of each account that has one."""

@@ -25,6 +25,7 @@ from sentinel_market.coordinator.page.views.market import JoinView, MarketView, 
 from sentinel_market.coordinator.page.views.run import RunDetailView, RunSummary
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.wheel import build_wheel
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.signing import to_checksum_address
 
 STATIC: Final = Path(__file__).parent.with_name("static")
@@ -61,6 +62,13 @@ _Origin = Annotated[
     Query(
         pattern=r"^https?://([A-Za-z0-9._-]{1,253}|\[[0-9a-f:]{2,39}\])(:[0-9]{1,5})?$",
         description="The scheme, host and port at which the visitor reaches this coordinator.",
+    ),
+]
+_WorkerId = Annotated[
+    str | None,
+    Query(
+        pattern=r"^[0-9]{1,3}-[0-9]{1,9}$",
+        description="The numbers of the slot and the lease whose metrics are wanted, such as `3-1`.",
     ),
 ]
 _Address = Annotated[str, PathParameter(pattern=r"^0x[0-9a-fA-F]{40}$", description="The account's address.")]
@@ -117,9 +125,10 @@ async def list_jobs(page: _PageDep, number: _PageNumber = 1) -> Response:
 
 
 @router.get("/api/jobs/{number}", response_model=JobDetailView, responses=errors(404, 422))
-async def get_job(number: _JobNumber, page: _PageDep) -> Response:
-    """Return a job's progress, throughput, audits, EMA distances, workers and events."""
-    return await page.job_cache.get_response(number, partial(page.reader.read_job, number))
+async def get_job(number: _JobNumber, page: _PageDep, worker: _WorkerId = None) -> Response:
+    """Return a job's progress, throughput, audits, workers and events, with the metrics of one worker."""
+    lease = None if worker is None else LeaseId(*map(int, worker.split("-")))
+    return await page.job_cache.get_response((number, lease), partial(page.reader.read_job, number, lease))
 
 
 @router.get("/api/accounts/{address}", response_model=AccountView, responses=errors(422))

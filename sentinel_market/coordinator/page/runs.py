@@ -39,7 +39,7 @@ from sentinel_market.protocol.costs.review import compare_prices, list_price_war
 from sentinel_market.protocol.history import Leader
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing
-from sentinel_market.protocol.market import Job
+from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.protocol.messages import GENERATION_PROMPTS
 from sentinel_market.protocol.pool import Pool, describe_architecture, list_backer_limits
 from sentinel_market.protocol.verdict import judge_run
@@ -60,9 +60,9 @@ class RunReader(ViewReader):
     _listed: Sequence[int] = ()
     _unswept: Sequence[int] = ()
 
-    def read_job(self, number: int) -> JobDetailView:
+    def read_job(self, number: int, worker: LeaseId | None = None) -> JobDetailView:
         """Return the view of a job. A pool's successor inherits the false updates of the model that it continues."""
-        view = super().read_job(number)
+        view = super().read_job(number, worker)
         if view.pool is None:
             return view
         pool_number, _ = view.pool

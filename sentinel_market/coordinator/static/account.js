@@ -19,6 +19,7 @@ import {
   copyable,
   descriptionList,
   emptyState,
+  eventItem,
   keyFigures,
   jobLink,
   notice,
@@ -46,6 +47,7 @@ export function renderAccount([account]) {
     account.reservations.length > 0 && reservationsCard(account),
     account.drops.length > 0 && dropsCard(account),
     account.reports.length > 0 && reportsCard(account),
+    account.events.length > 0 && transactionsCard(account),
   ];
   const side = [
     account.machines.map(machineCard),
@@ -65,6 +67,7 @@ export function renderAccount([account]) {
         ["Total earnings", account.earned, "Released pay, rewards and fees"],
         ["Withdrawable", account.balance, "Earnings and refunds"],
         ["Stake", account.stake, `${account.reserved_stake} reserved for jobs`],
+        ["Slashed stake", account.slashed, "For a proven false step"],
         ["Burnt deposits", account.burnt_deposits, "For a faulty step, or a drop before any work"],
       ),
       element(
@@ -177,6 +180,11 @@ function dropsCard(account) {
       ],
     }),
   );
+}
+
+function transactionsCard({ events }) {
+  const items = events.map(([job, event]) => eventItem(event, jobLink(job)));
+  return card("Transactions", { hint: "The newest ones in its recent jobs" }, element("ol", { class: "events" }, items));
 }
 
 function reportsCard(account) {

@@ -20,7 +20,11 @@ const ROUTES = [
   { pattern: /^(#\/?|#[0-9a-f]{32})?$/, paths: () => ["/api/market", JOIN_PATH, "/api/runs"], render: renderMarket },
   { pattern: /^#\/run\/([1-9]\d{0,14})$/, paths: (pool) => [`/api/runs/${pool}`, JOIN_PATH], render: renderRun },
   { pattern: /^#\/jobs(?:\/([1-9]\d{0,8}))?$/, paths: (page = 1) => [`/api/jobs?page=${page}`], render: renderJobs },
-  { pattern: /^#\/job\/([1-9]\d{0,14})$/, paths: (number) => [`/api/jobs/${number}`], render: renderJob },
+  {
+    pattern: /^#\/job\/([1-9]\d{0,14})(?:\/worker\/(\d{1,3}-\d{1,9}))?$/,
+    paths: (number, worker) => [`/api/jobs/${number}${worker ? `?worker=${worker}` : ""}`],
+    render: renderJob,
+  },
   {
     pattern: /^#\/account\/(0x[0-9a-fA-F]{40})$/,
     paths: (address) => [`/api/accounts/${address}`],
@@ -117,16 +121,25 @@ async function refresh(view) {
 
 async function navigate() {
   const route = ROUTES.find(({ pattern }) => pattern.test(location.hash));
-  const paths = route?.paths(location.hash.match(route.pattern)[1]);
+  const [, id, worker] = route?.pattern.exec(location.hash) ?? [];
   if (!sessions.has(location.hash)) sessions.set(location.hash, {});
-  const view = { route, paths, responses: null, readAt: null, choices: {}, session: sessions.get(location.hash) };
+  const session = sessions.get(location.hash);
+  const view = { route, id, paths: route?.paths(id, worker), responses: null, readAt: null, choices: {}, session };
+  if (worker && activeView?.route === route && activeView.id === id) {
+    // The job stays on the screen while another of its workers loads.
+    Object.assign(view, { responses: activeView.responses, readAt: activeView.readAt, choices: activeView.choices });
+  } else {
+    main.replaceChildren(element("div", { class: "loading", role: "status", "data-key": "loading" }, "Loading…"));
+    scrollTo(0, 0);
+  }
   activeView = view;
-  main.replaceChildren(element("div", { class: "loading", role: "status", "data-key": "loading" }, "Loading…"));
   if (!route) return showMessage("Not found", "This address names no run, job, account or case.");
+  await refresh(view);
+  if (worker && view === activeView) document.getElementById("worker")?.scrollIntoView({ block: "nearest" });
   while (view === activeView) {
-    // A page that nobody sees asks for nothing.
-    if (!document.hidden || !view.responses) await refresh(view);
     await new Promise((resolve) => setTimeout(resolve, POLL_MS));
+    // A page that nobody sees asks for nothing.
+    if (view === activeView && (!document.hidden || !view.responses)) await refresh(view);
   }
 }
 
@@ -179,11 +192,9 @@ search.addEventListener("submit", (event) => {
 main.addEventListener("click", ({ target }) => target.matches(".copy") && copyToClipboard(target));
 main.addEventListener("click", ({ target }) => target.matches("button[name]") && choose(target));
 main.addEventListener("click", useWallet);
-main.addEventListener("change", ({ target }) => target.matches("select") && choose(target));
 addEventListener("hashchange", () => {
   navigate();
   main.focus({ preventScroll: true });
-  scrollTo(0, 0);
 });
 navigate();
 discoverWallets(redraw);

@@ -11,6 +11,7 @@ import {
   linkAccounts,
   pageHead,
   paragraph,
+  transactionLink,
 } from "./components.js";
 import { emaChart, tensorName } from "./ema.js";
 
@@ -42,7 +43,7 @@ const paragraphs = (sentences, whenEmpty) =>
 function auditCard({ audit, ema }) {
   const plot = ema?.points.length > 1 && [
     element("h3", {}, `${tensorName(ema)}, as the verifier reports it`),
-    emaChart(ema, ema.points.slice(-1)),
+    emaChart(ema),
   ];
   return card("Audit", {}, paragraphs(audit, "The coordinator has no finding for this case."), plot);
 }
@@ -76,6 +77,7 @@ function partiesCard(view) {
       ["Stage", String(view.stage)],
       view.step !== null && ["Step", String(view.step)],
       [view.case_id ? "Reporter" : "Verifier", accountLink(view.reporter)],
+      view.transaction && ["Slash", transactionLink(view.transaction)],
     ]),
   );
 }

@@ -10,6 +10,7 @@ const color = (name) => () => getComputedStyle(document.body).getPropertyValue(`
 /**
  * Return a chart. A series has a `label`, a `color`, and `points` of x and y. It may be `dashed`, have `bars`, or have
  * dots of the size `dots`, without a line if it `isScatter`. One that `mayBeCut` does not widen the y axis.
+ * The readout gives only the label of one that `isMark`.
  * `band` names the upper and the lower series of a shaded area. With `isLog10`, each y is a decimal logarithm.
  */
 export function chart(description, { height = "", ...options }) {
@@ -52,7 +53,8 @@ const buildSeries = (line) => ({
   dash: line.dashed ? [5, 4] : [],
   points: {
     // Many dots would hide the line, and a single value makes no line.
-    show: (plot, index) => !line.bars && plot.data[index].filter(Number.isFinite).length <= (line.dots ? 60 : 1),
+    show: (plot, index) =>
+      line.isScatter || (!line.bars && plot.data[index].filter(Number.isFinite).length <= (line.dots ? 60 : 1)),
     size: line.dots ?? 4,
     fill: color(line.color),
   },
@@ -139,9 +141,8 @@ class LineChart extends HTMLElement {
     const { cursor, data } = this.#plot;
     const [position, ...values] = data.map((column) => column[cursor.idx] ?? null);
     const { series, x, formatValue } = this.settings;
-    const parts = values.flatMap((value, index) =>
-      value === null ? [] : `${series[index].label}: ${formatValue(value)}`,
-    );
+    const describe = ({ label, isMark }, value) => (isMark ? label : `${label}: ${formatValue(value)}`);
+    const parts = values.flatMap((value, index) => (value === null ? [] : describe(series[index], value)));
     this.#readout.textContent = position === null ? "" : [x.formatValue(position), ...parts].join("\n");
   }
 }

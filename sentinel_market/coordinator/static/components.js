@@ -1,7 +1,7 @@
 // The components that all views share. Each function returns DOM elements.
 
 import { element } from "./dom.js";
-import { capitalize, formatCount } from "./format.js";
+import { capitalize, formatClock, formatCount, formatTime } from "./format.js";
 
 const TONES = {
   good: ["training", "running", "finished", "available", "online"],
@@ -14,11 +14,12 @@ const TONES = {
     "settling",
     "tainted",
     "vacant",
+    "struck out",
     "open",
     "refused",
     "undecided",
   ],
-  bad: ["stalled", "damaged", "failed", "slashed", "banned"],
+  bad: ["stalled", "damaged", "failed", "rejected", "slashed", "banned"],
 };
 const getTone = (state) => Object.keys(TONES).find((tone) => TONES[tone].includes(state)) ?? "";
 
@@ -40,14 +41,19 @@ export function useNames(chosen = {}) {
 export const linkAccounts = (sentence) =>
   sentence.split(/\b(0x[0-9a-fA-F]{40})\b/).map((part, index) => (index % 2 === 1 ? accountLink(part) : part));
 
-/** Return a link to an account. Anybody can take any name, so the address always stands beside it. */
+const shortHex = (hex) => element("span", { class: "hex" }, `${hex.slice(0, 6)}…${hex.slice(-4)}`);
+
+/** Return the name of an account. Anybody can take any name, so the address always stands beside it. */
+export const accountName = (address) => [
+  names[address] && [element("span", { class: "name" }, names[address]), " "],
+  shortHex(address),
+];
 export const accountLink = (address) =>
-  element(
-    "a",
-    { class: "account", href: `#/account/${address}`, title: address },
-    names[address] && [element("span", { class: "name" }, names[address]), " "],
-    element("span", { class: "hex" }, `${address.slice(0, 6)}…${address.slice(-4)}`),
-  );
+  element("a", { class: "account", href: `#/account/${address}`, title: address }, accountName(address));
+
+/** Return the hash of a transaction, as a link if its chain has a block explorer. */
+export const transactionLink = ({ hash, url }) =>
+  element(url ? "a" : "span", { href: url, rel: url && "noreferrer", title: `Transaction ${hash}` }, shortHex(hash));
 export const caseLink = (id, text = `Case ${id.slice(0, 8)}`) => element("a", { href: `#/case/${id}` }, text);
 export const jobLink = (number, text = `Job ${number}`) => element("a", { href: `#/job/${number}` }, text);
 export const runLink = (pool, text = `Pool ${pool}`) => element("a", { href: `#/run/${pool}` }, text);
@@ -67,11 +73,6 @@ export const choiceButton = (name, value, label, attributes = { class: "button" 
 export function tabs(name, options, chosen) {
   const tab = ([value, label]) => choiceButton(name, value, label, { "aria-pressed": String(value === chosen) });
   return element("div", { class: "tabs", role: "group", "aria-label": capitalize(name) }, options.map(tab));
-}
-
-export function select(name, values, chosen) {
-  const option = (value) => element("option", { "data-key": value, selected: value === chosen && "selected" }, value);
-  return element("select", { name, "aria-label": capitalize(name) }, values.map(option));
 }
 
 /** Return the top of a view below the market. `trail` has the links that lead to it. */
@@ -108,6 +109,21 @@ export function descriptionList(entries) {
   const fact = ([label, value]) => element("div", {}, element("dt", {}, label), element("dd", {}, value));
   return element("dl", { class: "facts" }, entries.filter(Boolean).map(fact));
 }
+
+/** Return an item of a list of `events`. Further links may follow its sentence. */
+export const eventItem = (event, ...links) =>
+  element(
+    "li",
+    { class: event.kind },
+    element("time", { title: formatTime(event.time) }, formatClock(event.time)),
+    element(
+      "p",
+      {},
+      linkAccounts(event.text),
+      [event.case_id && caseLink(event.case_id), ...links].map((link) => link && [" ", link]),
+    ),
+    transactionLink(event.transaction),
+  );
 
 export const progressBar = (job) =>
   element("progress", { value: job.recorded_steps, max: job.steps, "aria-label": `Steps of job ${job.number}` });

@@ -1,4 +1,4 @@
-// The chart of one metric of the EMA check with its thresholds, which a job and a case both show.
+// The chart of one metric of the EMA check with its thresholds, which a worker and a case both show.
 
 import { chart } from "./chart.js";
 import { capitalize, formatFigure, formatScientific } from "./format.js";
@@ -16,16 +16,16 @@ const METRIC_NAMES = new Map([
 
 export const metricName = ({ metric }) => capitalize(METRIC_NAMES.get(metric) ?? metric.replaceAll("_", " "));
 export const tensorName = ({ stage, tensor }) => `Stage ${stage}, ${tensor.replace("_", " ")}`;
-export const curveName = (ema) => tensorName(ema) + (ema.metric.endsWith("cosine") ? ", cosine" : "");
 
-/** Return the chart of a `EmaView`. `rejected` has the points of the steps that have failed their audit. */
-export function emaChart(ema, rejected) {
+/** Return the chart of an `EmaView`. */
+export function emaChart(ema, height) {
   const scale = ema.is_logarithm ? Math.LOG10E : 1;
   const column = (points, index) => points.map((point) => [point[0], point[index] && scale * point[index]]);
   const format = (value) => (ema.is_logarithm ? formatScientific(10 ** value) : formatFigure(value));
   // A gradient may shrink a thousandfold, so the lower threshold of a size would flatten the curve.
   const mayBeCut = ema.is_logarithm;
   return chart(`${tensorName(ema)}: ${metricName(ema)}`, {
+    height,
     band: [0, 1],
     isLog10: ema.is_logarithm,
     formatValue: format,
@@ -34,7 +34,7 @@ export function emaChart(ema, rejected) {
       { label: "Upper threshold", color: "good", dashed: true, points: column(ema.points, 3) },
       { label: "Lower threshold", color: "good", dashed: true, mayBeCut, points: column(ema.points, 2) },
       { label: metricName(ema), color: "accent", dots: 5, points: column(ema.points, 1) },
-      { label: "Rejected step", color: "bad", dots: 11, isScatter: true, points: column(rejected, 1) },
+      { label: "Flagged", color: "bad", dots: 9, isScatter: true, points: column(ema.flagged, 1) },
     ],
   });
 }

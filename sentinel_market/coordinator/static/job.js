@@ -1,17 +1,9 @@
-// A job: its loss and its throughput, its verification, its workers, and its event log.
+// A job: its pipeline, its loss and its throughput, its verification, and its event log.
 
 import { overdueNotice, tallyCard } from "./audits.js";
 import { chart } from "./chart.js";
 import { element } from "./dom.js";
-import {
-  capitalize,
-  formatClock,
-  formatCompact,
-  formatCount,
-  formatDuration,
-  formatFigure,
-  formatTime,
-} from "./format.js";
+import { capitalize, formatCompact, formatCount, formatDuration, formatFigure, formatTime } from "./format.js";
 import {
   accountLink,
   badge,
@@ -20,23 +12,21 @@ import {
   choiceButton,
   copyable,
   emptyState,
+  eventItem,
   descriptionList,
   keyFigures,
   formatSteps,
   jobTitle,
-  linkAccounts,
   note,
   notice,
   pageHead,
   progressBar,
   runLink,
-  select,
   table,
   useNames,
 } from "./components.js";
-import { emaChart, curveName } from "./ema.js";
 import { payCard, payNotices } from "./pay.js";
-import { workersCard } from "./workers.js";
+import { pipelineCard, workerCard } from "./workers.js";
 
 const SHOWN_EVENTS = 8;
 
@@ -55,9 +45,8 @@ export function renderJob([job], choices) {
   );
   const trail = [element("a", { href: "#/jobs" }, "Jobs")];
   const main = [
-    curveCard(job),
+    curveCard(job, { marks: job.marks }),
     payCard("Workers' pay", job.pay),
-    distanceCard(job, choices),
     job.findings.length > 0 && card("Findings", {}, findingsTable(job.findings)),
     tallyCard(job),
     eventsCard(job, choices),
@@ -70,6 +59,8 @@ export function renderJob([job], choices) {
       notice(summary.state === "stalled" ? "bad" : "warn", job.waits_for),
       payNotices(job),
       overdueNotice(job),
+      pipelineCard(job),
+      workerCard(job),
       keyFigures(
         ["Recorded steps", formatSteps(summary), [progressBar(summary), describeReplays(job)]],
         curveFigure(job),
@@ -77,7 +68,6 @@ export function renderJob([job], choices) {
         timeFigure(job),
         [job.is_refunded ? "Refunded" : "In escrow", job.money_left, `${summary.spent} spent of ${summary.budget}`],
       ),
-      workersCard(job),
       element(
         "div",
         { class: "columns" },
@@ -118,8 +108,27 @@ export function timeFigure(job) {
   return ["Time left", `≈ ${formatDuration(job.seconds_left)}`, `Deadline in ${untilDeadline}`];
 }
 
-/** Return the chart of a job. A run marks the `restarts`, the points from which a successor has continued. */
-export function curveCard(job, restarts = []) {
+/** Return the height of a curve at a step, which may lie between its points or beyond them. */
+function interpolate(curve, step) {
+  const index = curve.findIndex(([x]) => x >= step);
+  if (index <= 0) return curve.at(index)[1];
+  const [[x0, y0], [x1, y1]] = curve.slice(index - 1);
+  return y0 + ((y1 - y0) * (step - x0)) / (x1 - x0);
+}
+
+/** Return the series of a job's flags, drops and slashes. Their sizes differ, so that all show at one step. */
+function markSeries(job, { flags = [], drops = [], slashes = [] }) {
+  const curve = job.training_curve.length ? job.training_curve : job.validation_curve;
+  const place = (steps) => steps.map((step) => [step, interpolate(curve, step)]);
+  return [
+    { label: "Slashed step", color: "bad", dots: 18, points: place(slashes) },
+    { label: "Drop", color: "ink", dots: 12, points: place(drops) },
+    { label: "Flag", color: "flag", dots: 7, points: place(flags) },
+  ].map((series) => ({ ...series, isScatter: true, isMark: true }));
+}
+
+/** Return the chart of a job with its `marks`, or of a run with the `restarts` from which successors have continued. */
+export function curveCard(job, { marks = {}, restarts = [] }) {
   if (!job.training_curve.length && !job.validation_curve.length)
     return card("Loss", {}, emptyState("The loss curve appears with the first round."));
   const source = "The training loss is the mean of the updates that a round has recorded.";
@@ -132,25 +141,9 @@ export function curveCard(job, restarts = []) {
         { label: "Training", color: "accent", points: job.training_curve },
         { label: "Validation", color: "second", points: job.validation_curve, dots: 7 },
         { label: "Continued here", color: "good", points: restarts, dots: 12, isScatter: true },
+        ...markSeries(job, marks),
       ],
     }),
-  );
-}
-
-function distanceCard(job, choices) {
-  if (!job.distances.length) return null;
-  const names = job.distances.map(({ ema }) => curveName(ema));
-  const { ema, rejected } =
-    job.distances[names.indexOf(choices.tensor)] ??
-    job.distances.find((row) => row.rejected.length) ??
-    job.distances[0];
-  const hint =
-    "Each point is the most unusual merged replica of its round. A value outside the thresholds is flagged, and a " +
-    "flag on an update can lapse without an audit. The verifier has no thresholds while it warms up.";
-  return card(
-    "EMA distance",
-    { hint, action: names.length > 1 && select("tensor", names, curveName(ema)) },
-    emaChart(ema, rejected),
   );
 }
 
@@ -175,17 +168,11 @@ function findingsTable(findings) {
 
 function eventsCard({ events }, choices) {
   const shown = choices.events ? events : events.slice(0, SHOWN_EVENTS);
-  const row = (event) =>
-    element(
-      "li",
-      { class: event.kind },
-      element("time", { title: formatTime(event.time) }, formatClock(event.time)),
-      element("p", {}, linkAccounts(event.text), event.case_id && [" ", caseLink(event.case_id)]),
-    );
+  const items = shown.map((event) => eventItem(event));
   return card(
     "Event log",
     { action: shown.length < events.length && choiceButton("events", "all", `Show ${events.length} events`) },
-    events.length ? element("ol", { class: "events" }, shown.map(row)) : emptyState("No event is confirmed yet."),
+    events.length ? element("ol", { class: "events" }, items) : emptyState("No event is confirmed yet."),
   );
 }
 

@@ -25,7 +25,7 @@ import {
 import { curveCard, curveFigure, termsCard, timeFigure } from "./job.js";
 import { payCard, payNotices } from "./pay.js";
 import { fundingBar, hasAllSteps, runBadge, runTitle, tokensFigure, workersFigure } from "./runs.js";
-import { workersCard } from "./workers.js";
+import { pipelineCard } from "./workers.js";
 
 export function renderRun([run, commands], _choices, session) {
   const { summary, job } = run;
@@ -44,7 +44,7 @@ export function renderRun([run, commands], _choices, session) {
   const whole = hasStarted && { ...job, ...run.curves, posted_at: run.jobs[0].posted_at };
   const main = [
     plan && purposeCard(plan.proposal),
-    hasStarted && [curveCard(whole, run.curves.restarts), generationCard(run)],
+    hasStarted && [curveCard(whole, { restarts: run.curves.restarts }), generationCard(run)],
     modelCard(run, commands),
     backingCard(run, commands, session),
     hasStarted && [jobsCard(run), payCard("Workers' pay", run.pay), paidWorkersCard(run)],
@@ -75,7 +75,7 @@ export function renderRun([run, commands], _choices, session) {
         element("div", { class: "stack" }, side),
       ),
       !hasStarted && element("div", { class: "halves" }, details),
-      state === "running" && workersCard(job),
+      state === "running" && pipelineCard(job),
     ],
   };
 }

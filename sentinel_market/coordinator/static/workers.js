@@ -1,8 +1,22 @@
-// A job's workers by replica and stage, each with the steps and the outcome of its slot in the recent rounds.
+// A job's pipeline: its workers by replica and stage, who of them has lied, and the metrics of the chosen one.
 
 import { element } from "./dom.js";
 import { capitalize, formatCount, formatDuration, plural } from "./format.js";
-import { accountLink, badge, card } from "./components.js";
+import {
+  accountLink,
+  accountName,
+  badge,
+  card,
+  caseLink,
+  emptyState,
+  linkAccounts,
+  note,
+  notice,
+} from "./components.js";
+import { emaChart, metricName, tensorName } from "./ema.js";
+
+const SHOWN_STORIES = 3;
+const SHOWN_FORMER_WORKERS = 2;
 
 const OUTCOMES = {
   merged: "Merged",
@@ -36,53 +50,111 @@ function outcomeStrip(rounds, slot, mostSteps) {
   return element("div", { class: "outcomes", role: "img", "aria-label": label }, rounds.map(mark));
 }
 
-/** Return a slot's computing and waiting time, or nothing before its worker's first update. */
-function slotTime(times) {
-  if (!times) return null;
-  const [computing, waiting] = times.map((milliseconds) => formatDuration(milliseconds / 1000));
+/** Return the link that opens a worker's metrics, with its name, its state and its strikes. */
+function workerLink(job, { id, account, state }) {
+  const strikes = job.strikes[id];
   return element(
-    "div",
-    { class: "slot-time", title: "Since the claim. The worker reports its computing time, and nobody checks it." },
-    element("div", {}, `${computing} computing`),
-    element("div", {}, `${waiting} waiting`),
+    "a",
+    {
+      class: `worker account ${state.replace(" ", "-")}`,
+      href: `#/job/${job.summary.number}/worker/${id}`,
+      "aria-current": id === job.inspected?.id && "true",
+      "data-key": id,
+    },
+    accountName(account),
+    element("span", { class: "state" }, state === "joining" ? "Catching up" : capitalize(state)),
+    strikes && element("span", { class: "strikes" }, plural(strikes, "strike")),
   );
 }
 
-export function workersCard({ grid, slot_times: times, rounds, skip_reasons: skipReasons }) {
+/** Return a slot with its worker, and the suspects that have held it before. */
+function slotCell(job, { slot, state, worker: account, worker_id: id }, mostSteps) {
+  const suspects = job.suspects.filter((suspect) => suspect.slot === slot);
+  const holder = suspects.find((suspect) => suspect.id === id) ?? { id, account, state };
+  const former = suspects.filter((suspect) => suspect.id !== id).slice(0, SHOWN_FORMER_WORKERS);
+  return element(
+    "div",
+    { class: `slot ${state}`, title: `Slot ${slot}`, "data-key": slot },
+    account ? workerLink(job, holder) : element("span", { class: "worker" }, "No worker"),
+    former.map((suspect) => workerLink(job, suspect)),
+    job.rounds.length > 0 && outcomeStrip(job.rounds, slot, mostSteps),
+  );
+}
+
+function storyNotice({ state, story, case_id: caseId }) {
+  const link = caseId && [" ", caseLink(caseId, "See the evidence")];
+  return notice(state === "struck out" ? "warn" : "bad", [linkAccounts(story), link]);
+}
+
+export function pipelineCard(job) {
+  const { grid, rounds, suspects } = job;
   const numStages = grid[0].length;
   const mostSteps = Math.max(1, ...rounds.flatMap((round) => Object.values(round.recorded_steps)));
-  const cell = ({ slot, state, worker }) =>
-    element(
-      "div",
-      { class: `slot ${state}`, title: `Slot ${slot}, stage ${slot % numStages}` },
-      element(
-        "div",
-        { class: "slot-head" },
-        worker ? accountLink(worker) : "No worker",
-        state === "joining" && badge("catching up", "accent"),
-        state === "waiting" && badge(state),
-      ),
-      rounds.length > 0 && outcomeStrip(rounds, slot, mostSteps),
-      mostSteps > 1 && element("div", { class: "slot-head" }, plural(rounds.at(-1).recorded_steps[slot] ?? 0, "step")),
-      worker && slotTime(times[slot]),
-    );
-  const row = (slots) => element("div", { class: "slots" }, slots.map(cell));
-  // Each record numbers the replicas anew, so the rows keep the order of their first slots instead.
-  const replicas = [...grid].sort(([a], [b]) => a.slot - b.slot);
+  const cells = (slots) => slots.map((slot) => slotCell(job, slot, mostSteps));
+  // Rows with a suspect come first. Each record numbers the replicas anew, so the others follow their first slots.
+  const hasSuspect = (row) => row.some(({ slot }) => suspects.some((suspect) => suspect.slot === slot));
+  const replicas = [...grid].sort((a, b) => hasSuspect(b) - hasSuspect(a) || a[0].slot - b[0].slot);
+  const headings = grid[0].map((_, stage) => element("div", { class: "note" }, `Stage ${stage}`));
+  const rows =
+    numStages > 1
+      ? [headings, ...replicas.map(cells)].map((row) => element("div", { class: "stages" }, row))
+      : element("div", { class: "slots" }, cells(replicas.flat()));
   const hint = [
-    `${plural(numStages, "pipeline stage")} × ${plural(grid.length, "replica")}.`,
-    numStages > 1 && "Each row is a replica of the current round, with its stages in order.",
-    rounds.length > 0 && `The bars show a slot's steps in the last ${plural(rounds.length, "round")}, by any worker.`,
-    mostSteps > 1 && "The number is for the newest round.",
-    skipReasons,
+    `${plural(numStages, "stage")} × ${plural(grid.length, "replica")}. Choose a worker to see its metrics.`,
+    rounds.length > 0 && `The bars are a slot's steps in the last ${plural(rounds.length, "round")}.`,
+    job.skip_reasons,
   ];
   const keys = Object.entries(OUTCOMES)
     .filter(([name]) => rounds.some(({ outcomes }) => Object.values(outcomes).includes(name)))
     .map(([name, text]) => element("span", {}, element("span", { class: `outcome ${name}` }), text));
+  const numUntold = suspects.length - SHOWN_STORIES;
   return card(
-    "Workers",
+    "Pipeline",
     { hint: hint.filter(Boolean).join(" ") },
-    element("div", { class: "replicas" }, numStages > 1 ? replicas.map(row) : row(replicas.flat())),
+    suspects.slice(0, SHOWN_STORIES).map(storyNotice),
+    numUntold > 0 && note(`The job has ${plural(numUntold, "more suspect")}.`),
+    element("div", { class: "replicas", role: "group", "aria-label": "Workers", tabindex: "0" }, rows),
     keys.length > 0 && element("div", { class: "legend start" }, keys),
   );
+}
+
+/** Return sentences on the work of a slot's newest worker. The worker reports its computing time itself. */
+function describeWork({ rounds, slot_times: times }, slot) {
+  const steps = rounds.at(-1)?.recorded_steps[slot];
+  const [computing, waiting] = (times[slot] ?? []).map((milliseconds) => formatDuration(milliseconds / 1000));
+  return [
+    steps !== undefined && `Its slot had ${plural(steps, "step")} in the newest round.`,
+    computing && `It reports ${computing} computing, which leaves ${waiting} waiting.`,
+  ];
+}
+
+export function workerCard(job) {
+  if (!job.inspected) return null;
+  const { id, slot, account, curves } = job.inspected;
+  const isNewest = job.grid.flat().some((cell) => cell.worker_id === id);
+  const facts = [
+    `Stage ${slot % job.grid[0].length}, slot ${slot}.`,
+    `${plural(job.strikes[id] ?? 0, "strike")} after its newest round.`,
+    isNewest && describeWork(job, slot),
+  ];
+  const suspect = job.suspects.find((candidate) => candidate.id === id);
+  const plot = (ema) =>
+    element("div", {}, element("h3", {}, `${tensorName(ema)}: ${metricName(ema)}`), emaChart(ema, "low"));
+  const content = card(
+    "Worker",
+    { hint: "The verifier reports these metrics with each record. They have no thresholds while it warms up." },
+    element(
+      "p",
+      {},
+      accountLink(account),
+      suspect && [" ", badge(suspect.state)],
+      " ",
+      facts.flat().filter(Boolean).join(" "),
+    ),
+    curves.length
+      ? element("div", { class: "curves", "data-key": id }, curves.map(plot))
+      : emptyState("The recent rounds have no metrics of this worker."),
+  );
+  content.id = "worker";
+  return content;
 }

@@ -257,7 +257,7 @@ def evidence_bytes(spec: JobSpec) -> int:
 
 def max_round_message_bytes(num_slots: int) -> int:
     """Return an upper bound on a `RoundMessage`: the EMA check's metrics, entries for each slot, and the findings."""
-    return 16_384 + 2400 * num_slots + _FINDING_BYTES * min(num_slots, MAX_FINDINGS)
+    return 16_384 + 3200 * num_slots + _FINDING_BYTES * min(num_slots, MAX_FINDINGS)
 
 
 def count_worker_shares(num_slots: int) -> int:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 from zipfile import ZipFile
 
 import httpx
@@ -20,10 +21,11 @@ from sentinel_market.cli.main import cli
 from sentinel_market.coordinator.api import cache
 from sentinel_market.coordinator.page import reader
 from sentinel_market.coordinator.page.reader import ViewReader
+from sentinel_market.coordinator.page.views import transactions
 from sentinel_market.coordinator.wheel import build_wheel
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import EmaHistory, Reason, open_envelope
+from sentinel_market.protocol.messages import EmaHistory, Reason, WorkerCheck, open_envelope
 from sentinel_market.protocol.status import Awaited, Status
 from sentinel_market.utils.amounts import format_amount, show_amount
 from sentinel_market.utils.blobs import digest_blob
@@ -73,7 +75,8 @@ def get_json(server: Server, path: str) -> Any:
 def slashed(parties: Parties, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SlashedJob]:
     server = Server(parties, RunningCoordinator(parties.net.network, tmp_path_factory.mktemp("page")))
     try:
-        yield play_job(parties, server)
+        with patch.dict(transactions.EXPLORERS, {parties.net.network.chain_id: "https://explorer.example"}):
+            yield play_job(parties, server)
     finally:
         server.close()
 
@@ -98,7 +101,8 @@ def play_job(parties: Parties, server: Server) -> SlashedJob:
     for cursor in (2, 1):
         record = job.build_record(cursor=cursor, checkpoint=manifest, **fields)
         paid = EmaHistory(stage=1, tensor="gradient", metric="norm", points=((cursor - 1, 1_000_000, None, None),))
-        server.post(verifier, job.round_message(record, ema=(paid,)))
+        check = WorkerCheck(worker=roster[1], strikes=cursor, curves=(paid,))
+        server.post(verifier, job.round_message(record, checks=(check,)))
     job.close_round(cursor=2, checkpoint=manifest, **fields)
 
     evidence = server.client(verifier).put_blob(job.id, EVIDENCE)
@@ -194,13 +198,10 @@ def test_a_job_whose_file_is_of_release_0_29_is_shown(parties: Parties, server: 
     assert view["summary"] in get_json(server, "jobs")["jobs"]
 
 
-def test_the_job_shows_the_audits_and_distances_of_recorded_rounds_and_its_events(slashed: SlashedJob) -> None:
+def test_the_job_shows_the_audits_of_recorded_rounds_and_its_events(slashed: SlashedJob) -> None:
     wait_until(lambda: get_json(slashed.server, f"jobs/{slashed.number}")["replayed_steps"] == 2)
     view, spec = get_json(slashed.server, f"jobs/{slashed.number}"), slashed.job.spec
     assert [entry["outcomes"] for entry in view["rounds"]] == [{"0": "merged", "1": "audited"}]
-    (distance,) = view["distances"]
-    assert distance["ema"]["points"] == [[2, 1.0, None, None]]
-    assert distance["rejected"] == [[4, 9.1, 0.5, 1.2]]
 
     events = view["events"][::-1]
     kinds = ["posted", "accepted", "claimed", "claimed", "round", "pay_passed", "pay_passed", "slashed"]
@@ -211,6 +212,47 @@ def test_the_job_shows_the_audits_and_distances_of_recorded_rounds_and_its_event
     recorded, started = slashed.server.running.app.state.coordinator.history.list_rounds(slashed.job.id, limit=2)
     seconds = max(1, recorded.time - started.time)
     assert view["tokens_per_second"] == 2 * spec.training.batch_size * spec.model.seq_len / seconds
+
+
+def test_the_job_opens_on_the_cheat_and_says_when_it_lied_and_what_that_cost(
+    parties: Parties, slashed: SlashedJob
+) -> None:
+    view = get_json(slashed.server, f"jobs/{slashed.number}")
+    cheat, unconfirmed = view["suspects"]
+    lost = show_amount(parties.net.reader.deployment.min_stake // 2)
+    assert (cheat["id"], cheat["state"], cheat["case_id"]) == ("1-1", "slashed", slashed.case_id)
+    assert f"{slashed.cheat.account} lied in step 4" in cheat["story"]
+    assert f"lost {lost} of its stake" in cheat["story"]
+    assert unconfirmed["state"] == "rejected"
+    assert "lied" not in unconfirmed["story"]
+    assert view["strikes"] == {"1-1": 2}
+    assert view["marks"]["slashes"] == [4]
+
+    (curve,) = view["inspected"]["curves"]
+    assert view["inspected"]["account"] == slashed.cheat.account
+    assert curve["points"] == [[2, 1.0, None, None], [3, 1.0, None, None], [4, 9.1, 0.5, 1.2]]
+    assert curve["flagged"] == [[4, 9.1, 0.5, 1.2]]
+
+
+def test_a_visitor_gets_the_metrics_of_only_the_worker_that_it_names(slashed: SlashedJob) -> None:
+    path = f"jobs/{slashed.number}?worker="
+    inspected = get_json(slashed.server, path + "0-1")["inspected"]
+    assert (inspected["account"], inspected["curves"]) == (slashed.honest.account, [])
+    assert get_json(slashed.server, path + "999-999999999")["inspected"] is None
+    assert fetch(slashed.server, path + "-1").status_code == 422
+
+
+def test_the_cheats_account_shows_its_slash_and_its_transactions(parties: Parties, slashed: SlashedJob) -> None:
+    view = get_json(slashed.server, f"accounts/{slashed.cheat.account}")
+    (row,) = slashed.server.running.app.state.coordinator.history.list_cases(slashed.job.id)
+    transaction = row.case.slash.transaction
+
+    assert view["slashed"] == show_amount(parties.net.reader.deployment.min_stake // 2)
+    kinds = [(number, event["kind"]) for number, event in view["events"]]
+    assert kinds == [(slashed.number, kind) for kind in ("slashed", "pay_passed", "claimed")]
+    link = {"hash": transaction, "url": f"https://explorer.example/tx/{transaction}"}
+    assert view["events"][0][1]["transaction"] == link
+    assert get_json(slashed.server, f"cases/{slashed.case_id}")["transaction"] == link
 
 
 def test_the_account_shows_earnings_stake_jobs_and_reports(parties: Parties, slashed: SlashedJob) -> None:

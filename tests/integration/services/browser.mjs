@@ -93,10 +93,24 @@ const actions = {
     (await wallet.waitForPrompt()).decide(isConfirmed);
   },
 
-  /** Choose an option, and wait for the chart that it names. */
-  async selectChart(option) {
-    await page.getByRole("combobox").selectOption(option);
-    await page.getByRole("img", { name: option }).waitFor();
+  /** Check the number of the grid's workers whose text has some words. */
+  async countWorkers(text, expected) {
+    assert.equal(await page.locator("a.worker", { hasText: text }).count(), expected, text);
+  },
+
+  /** Check that the first screen of a desktop shows a text. */
+  async assertOnFirstScreen(text) {
+    await page.setViewportSize(SCREENS.desktop);
+    const bottom = await page.getByText(text).first().evaluate((node) => node.getBoundingClientRect().bottom + scrollY);
+    assert.ok(bottom < SCREENS.desktop.height, `"${text}" ends at ${bottom}`);
+  },
+
+  /** Click a worker in the grid, and wait until its metrics are on the screen. */
+  async chooseWorker(id, chart) {
+    await page.locator(`a.worker[data-key="${id}"]`).click();
+    await page.locator(`a.worker[data-key="${id}"][aria-current]`).waitFor();
+    await page.getByRole("img", { name: chart }).first().waitFor();
+    await page.waitForFunction(() => document.getElementById("worker").getBoundingClientRect().top < innerHeight);
   },
 
   async search(query) {

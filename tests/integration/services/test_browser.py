@@ -21,20 +21,31 @@ from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.node.measurement import measure_machine
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
+from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.listing import ListedRole, Listing
 from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId, RoundRecord
 from sentinel_market.protocol.messages import (
+    EmaHistory,
     GenerationMessage,
     M,
+    Reason,
     ReportMessage,
     RoundMessage,
     Signed,
     ValidationLossMessage,
+    WorkerCheck,
     sign_message,
 )
 from sentinel_market.protocol.pool import MAX_CONTINUING_SECONDS, Proposal, list_backer_limits
-from sentinel_market.protocol.rounds import ReplicaResult, advance_cursors, build_record, build_roster, plan_round
+from sentinel_market.protocol.rounds import (
+    ReplicaResult,
+    advance_cursors,
+    build_record,
+    build_roster,
+    number_step,
+    plan_round,
+)
 from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.protocol.status import Status
 from sentinel_market.protocol.successor import derive_successor
@@ -184,13 +195,13 @@ def test_all_views_follow_a_live_network(
     wake = threading.Event()
     try:
         market.start_worker(job=1, slot=1, policy=replace(policy, name="kestrel"), trainer=hanging_trainer(32, wake))
-        browser.run(
-            "waitForText", "30 of 40", "left out of the merge", "tokens/s", "Rejected step", "was slashed by 1.00"
-        )
-        browser.run("waitForText", "Not due yet", "computing", "waiting", "Workers' pay", "% replayed by the verifier")
+        browser.run("waitForText", "30 of 40", "left out of the merge", "tokens/s", "Flagged", "was slashed by 1.00")
+        browser.run("waitForText", "lied in step 23, as stage 1", "1.00 TEST of its stake", "3 strikes")
+        browser.run("waitForText", "Not due yet", "Workers' pay", "% replayed by the verifier")
         browser.run("assertUndisturbed")
-        browser.run("checkLayout", "job", 3)
-        browser.run("selectChart", "Stage 0, activation")
+        browser.run("chooseWorker", "0-1", "Stage 0, activation")
+        browser.run("waitForText", "computing", "waiting")
+        browser.run("checkLayout", "job", 4)
         browser.run("clickButton", "events")
         browser.run("waitForText", "submitted the job")
         browser.run("copy", "downloads the model", "sentinel job pull 1 support-chats")
@@ -200,7 +211,7 @@ def test_all_views_follow_a_live_network(
         )
         browser.run("checkLayout", "case", 1)
         browser.run("clickLink", cheat.account[:6])
-        browser.run("waitForText", "Banned", "Slashed", "lists no machine")
+        browser.run("waitForText", "Banned", "Slashed stake", "was slashed by 1.00", "lists no machine")
         browser.run("checkLayout", "account-banned")
 
         # The verifier reports an honest worker, with junk as its evidence. A settlement would end the case.
@@ -291,30 +302,45 @@ def test_a_job_of_one_worker_shows_a_stall_a_drop_and_its_success(market: Market
     for steps in (50, 50, 35, 50):
         close_round(job_id, verifier, lease, steps)
     browser.run("search", "1")
-    browser.run("waitForText", "185 of 200", "last 5 rounds", "50 steps", "Merged", "Workers' pay")
+    browser.run("waitForText", "185 of 200", "last 5 rounds", "Merged", "Workers' pay")
     browser.run("checkLayout", "job-one-worker", 1)
     close_round(job_id, verifier, lease, 15, last=True)
     browser.run("waitForText", "Finished", "The job is a success, because the pay for 200 of 200 steps was released.")
     browser.run("assertNoProblems")
 
 
-@pytest.mark.parametrize(("stages", "replicas", "local_steps"), [(4, 8, 1), (1, 16, 400)])
-def test_a_job_shows_the_steps_and_the_outcome_of_each_slot(
+def make_check(worker: LeaseId, stages: int, cursor: int, *, strikes: int) -> WorkerCheck:
+    """Return a worker's cosines in a round. With a strike, that of its activation is far below its threshold."""
+    curves = []
+    for tensor in ("activation", "input_gradient"):
+        value = -900_000 if strikes and tensor == "activation" else 900_000 - 9000 * ((worker.slot + cursor) % 7)
+        fields = {"metric": "input_cosine", "is_logarithm": False, "points": ((cursor, value, 600_000, 1_200_000),)}
+        curves.append(EmaHistory(stage=worker.slot % stages, tensor=tensor, **fields))
+    return WorkerCheck(worker=worker, strikes=strikes, curves=tuple(curves))
+
+
+@pytest.mark.parametrize(("stages", "replicas", "local_steps"), [(11, 16, 1), (1, 16, 400)])
+def test_a_job_opens_on_its_workers_with_their_states_strikes_and_metrics(
     market: Market, browser: Browser, *, stages: int, replicas: int, local_steps: int
 ) -> None:
-    verifier, judge, cheat, worker = market.verifier(), market.verifier(), market.party(), market.net.party(32 * STAKE)
+    verifier, judge = market.verifier(), market.verifier()
+    cheat, *workers = (list_gpu(market, GPU_CLASS.name, UNIT, name) for name in ("mallory", "W" * 32, "kestrel", ""))
+    for worker in workers:  # An account can hold 64 slots.
+        worker.cold_chain.vault.add_stake(60 * STAKE)
     shape = {"stages": stages, "replicas": replicas, "local_steps": local_steps}
-    spec = make_spec(LARGE_MODEL, steps=160 * local_steps, precision="bf16", compute_class=GPU_CLASS, **shape)
+    model = replace(LARGE_MODEL, seq_len=128)  # The tensors of 176 workers must fit into the relay.
+    spec = make_spec(model, steps=160 * local_steps, precision="bf16", compute_class=GPU_CLASS, **shape)
     job_id = market.post(spec, verifier)
     record = accept_job(job_id, verifier)
-    holders = {
-        party.chain.market.claim_slot(job_id, slot, party.account): party
-        for slot, party in enumerate([worker] * 9 + [cheat] + [worker] * (stages * replicas - 10))
-    }
-    for party in (worker, cheat):
+    holders = {}
+    for slot in range(stages * replicas):
+        party = cheat if slot == 9 else workers[slot % len(workers)]
+        holders[party.chain.market.claim_slot(job_id, slot, party.account)] = party
+    for party in (*workers, cheat):
         with market.connect(party) as client:
             blob = client.put_blob(job_id, b"blob")
     accused, admitted = LeaseId(9, 1), set(list(holders)[:-1])
+    strikes = {(5, accused): 3, (6, LeaseId(13, 1)): 1}  # By the round and the worker.
 
     def post(party: Party, message: M) -> Signed[M]:
         signed = sign_message(party.key, message)
@@ -322,7 +348,7 @@ def test_a_job_shows_the_steps_and_the_outcome_of_each_slot(
         return signed
 
     for number in range(7):
-        plan, results = plan_round(job_id, spec, record, market.job(job_id).newest_record), []
+        plan, results, checks = plan_round(job_id, spec, record, market.job(job_id).newest_record), [], []
         faulty = [accused] if number == 5 else []
         admitted -= set(faulty)
         for replica in plan.replicas:
@@ -334,25 +360,43 @@ def test_a_job_shows_the_steps_and_the_outcome_of_each_slot(
             )
             if replica.replica == 5:
                 post(verifier, make_proof(verifier.account, update, AUDIT_KEY))
+            for member in replica.members:
+                checks.append(make_check(member, stages, replica.cursor, strikes=strikes.get((number, member), 0)))
+                if member in faulty:
+                    finding = make_finding(accused, replica=replica.replica, cursor=replica.cursor)
             if admitted.issuperset(replica.members) and (number, replica.replica) != (3, 4):
                 steps = max(1, local_steps - 20 * replica.members[0].slot - number)
                 results.append(ReplicaResult(plan=replica, steps=steps, newest_updates=(update.digest,) * stages))
         roster = build_roster(spec, admitted, cursors=advance_cursors(plan, results), compute_ms={}, paces={})
         record = build_record(plan, results, checkpoint=blob, roster=roster, dropped=faulty, faulty=faulty, last=False)
         audits = {"flagged": (1,) if number == 2 else (), "left_out": (2,) if number == 4 else ()}
-        post(verifier, RoundMessage(job=job_id, record=record, **audits))
+        drops = (Reason(cause=Cause.STRUCK),) * len(faulty)
+        post(verifier, RoundMessage(job=job_id, record=record, checks=tuple(checks), drops=drops, **audits))
         verifier.chain.market.close_round(record)
-    slash(make_report(job_id, verifier, accused), verifier, [judge])
     with market.connect(verifier) as client:
         client.put_status(job_id, Status(role="verifier", account=verifier.account, state="working"))
+        report = make_report(job_id, verifier, accused, evidence=client.put_blob(job_id, b"evidence"))
 
     browser.run("open", f"{market.coordinator.url}/#/job/1")
+    browser.run("waitForText", "struck out mallory", "Strikes alone prove no lie")
+    browser.run("assertNoText", "lied")
+    signature = verifier.key.sign(bytes.fromhex(market.chain.domain.report_digest(report))).hex()
+    post(verifier, ReportMessage(job=job_id, report=report, signature=signature, finding=finding))
+    slash(report, verifier, [judge])
+    step = number_step(spec, finding.replica, finding.cursor)
+    browser.run("waitForText", f"lied in step {step:,}, as stage {9 % stages}", "1.00 TEST of its stake")
+    browser.run("assertOnFirstScreen", "lied in step")
+    browser.run("assertOnFirstScreen", "3 strikes")
+    browser.run("countWorkers", "0x", stages * replicas)
+    browser.run("countWorkers", "strike", 2)
     browser.run("waitForText", f"{replicas} replicas", "Catching up", "Its replica was late", "Rejected and slashed")
-    browser.run("waitForText", "Flagged", "left out", "Merged and audited", "% replayed by the verifier")
-    browser.run("waitForText", "Workers' pay", "Not due yet", "computing", "waiting")
+    browser.run("waitForText", "Flagged and merged", "left out", "Merged and audited", "% replayed by the verifier")
+    browser.run("waitForText", "Workers' pay", "Not due yet", "Slashed step\nDrop\nFlag", "slot 9. 3 strikes")
+    browser.run("checkLayout", "replicas", 4)
+    browser.run("chooseWorker", "13-1", f"Stage {13 % stages}, activation")
+    browser.run("waitForText", "slot 13. 1 strike")
     if local_steps > 1:
-        browser.run("waitForText", "394 steps", "114 steps")
-    browser.run("checkLayout", "replicas", 2)
+        browser.run("waitForText", "134 steps", "computing", "waiting")
     browser.run("assertNoProblems")
 
 

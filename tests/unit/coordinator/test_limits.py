@@ -28,6 +28,7 @@ from sentinel_market.protocol.market import MAX_SLOTS, LeaseId, Report, RoundRec
 from sentinel_market.protocol.messages import (
     MAX_EMA_POINTS,
     MAX_FINDINGS,
+    MAX_WORKER_CURVES,
     EmaHistory,
     Finding,
     Reason,
@@ -35,6 +36,7 @@ from sentinel_market.protocol.messages import (
     ReportMessage,
     RoundMessage,
     RulingMessage,
+    WorkerCheck,
     encode_ema_value,
     sign_message,
 )
@@ -66,6 +68,7 @@ def test_the_largest_message_of_each_kind_fits(stages: int, replicas: int) -> No
     lowest = encode_ema_value(-1e30)
     points = ((2**32 - 1, lowest, lowest, lowest),) * MAX_EMA_POINTS
     ema = EmaHistory(stage=2**16 - 1, tensor="t" * 24, metric="m" * 24, is_logarithm=False, points=points)
+    curve = ema.model_copy(update={"points": points[: max(1, MAX_EMA_POINTS // (MAX_WORKER_CURVES * num_slots))]})
     finding = Finding(
         accused=leases[0],
         replica=2**16 - 1,
@@ -90,7 +93,7 @@ def test_the_largest_message_of_each_kind_fits(stages: int, replicas: int) -> No
             drops=(reason,) * num_slots,
             findings=(finding,) * min(num_slots, MAX_FINDINGS),
             failure=reason,
-            ema=(ema.model_copy(update={"points": points[:1]}),) * MAX_EMA_POINTS,
+            checks=(WorkerCheck(worker=leases[0], strikes=3, curves=(curve,) * MAX_WORKER_CURVES),) * num_slots,
         ),
         ReportMessage(job=DIGEST, report=report, signature="0" * 130, finding=finding),
         RulingMessage(

@@ -265,12 +265,31 @@ def test_the_summary_has_this_round_and_keeps_a_flag() -> None:
     flagged = job.cursor
     job.run(FIRST, 10)
 
-    curves = {(curve.stage, curve.tensor, curve.metric): curve.points for curve in job.check.summarize([FIRST])}
+    checks = job.check.summarize([FIRST])
+    curves = {(curve.stage, curve.tensor, curve.metric): curve.points for check in checks for curve in check.curves}
     cursors = [point[0] for points in curves.values() for point in points]
     assert {key[:2] for key in curves} == set(SENDERS)
     assert len(cursors) <= MAX_EMA_POINTS
     assert min(cursors) > WARMUP_STEPS
     assert flagged in [point[0] for point in curves[0, "activation", "token_cosine"]]
+
+
+def test_the_summary_has_each_workers_own_strikes_and_the_metric_that_has_flagged_it() -> None:
+    job = warm_up()
+    job.begin([FIRST, SECOND], merged=[FIRST])
+    job.run(FIRST, 2)
+    for _ in range(2):
+        job.observe(SECOND, job.make_tensors(SENDERS[3], lambda tensor: 1e6 * tensor))
+
+    checks = {check.worker: check for check in job.check.summarize([FIRST, SECOND])}
+    assert {worker: check.strikes for worker, check in checks.items() if check.strikes} == {SECOND[1]: 2}
+    outliers = set()
+    for worker, check in checks.items():
+        assert {curve.stage for curve in check.curves} == {worker.slot % 3}
+        for curve in check.curves:
+            if any(upper is not None and value > upper for _, value, _, upper in curve.points):
+                outliers.add((worker, curve.tensor))
+    assert outliers == {(SECOND[1], "input_gradient")}
 
 
 def test_a_restart_keeps_the_baselines_the_strikes_and_the_pending_replay() -> None:

@@ -89,9 +89,10 @@ def test_only_a_sample_of_a_large_update_is_kept() -> None:
 
 def test_the_summary_has_only_this_round(check: UpdateCheck) -> None:
     check.begin_round()
-    assert check.summarize() == ()
+    assert check.summarize([LeaseId(0, 1)]) == ()
     send(check, make_update(), cursor=40)
-    [curve] = check.summarize()
+    [summary] = check.summarize([LeaseId(0, 1)])
+    [curve] = summary.curves
     [(cursor, value, lower, upper)] = curve.points
     assert (curve.stage, curve.tensor, curve.metric, cursor) == (0, "gradient", "l1", 40)
     assert lower is not None

@@ -713,6 +713,7 @@ def test_strikes_stop_a_liar_at_once_and_the_replay_slashes_it(start_job: StartJ
     assert pipeline.num_steps == 2 + MAX_STRIKES
     assert list_drops(job) == {MEMBERS[stage]: Cause.STRUCK}
     assert job.last_round.left_out == job.last_round.struck == (pipeline.plan.replica,)
+    assert {check.worker: check.strikes for check in job.last_round.checks}[MEMBERS[stage]] == MAX_STRIKES
     assert list_paid(job) == [16 + pipeline.num_steps] * 3
     assert_no_deposit_burnt(job)
     assert not job.reported

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from sentinel_market.coordinator.history.queries import JobCase
 from sentinel_market.coordinator.page.views.job import PayView
 from sentinel_market.coordinator.page.views.market import ListingView
+from sentinel_market.coordinator.page.views.rounds import EventView
 from sentinel_market.protocol.history import AccountJob, Drop
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.settlement import NEVER, Position
@@ -71,7 +72,9 @@ class AccountView:
         stake: All its bonded stake, which includes `reserved_stake`.
         unbonding_ends_at: When `unbonding` can be withdrawn, or None if nothing is unbonding.
         burnt_deposits: The sum of the deposits that it has lost in drops.
+        slashed: The stake that it has lost in slashes.
         drops: Its newest drops.
+        events: The newest transactions that concern it in `jobs`, each with the number of its job.
         daily_earnings: Pairs of a day, counted from 1970 in UTC, and an approximate amount in `symbol`, for a plot.
         jobs: Its newest jobs.
         names: The display names from the machines' listings, by account.
@@ -91,7 +94,9 @@ class AccountView:
     unbonding: str
     unbonding_ends_at: int | None
     burnt_deposits: str
+    slashed: str
     drops: Sequence[Drop]
+    events: list[tuple[int, EventView]]
     reservations: list[ReservationView]
     jobs: list[AccountJobView]
     reports: list[ReportView]

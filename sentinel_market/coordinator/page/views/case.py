@@ -6,10 +6,12 @@ judges rule. `page/reader.py` calls `build_case_view`.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from sentinel_market.coordinator.page.views.transactions import TransactionView, build_transaction_view
 from sentinel_market.engine.config.spec import PPM
 from sentinel_market.protocol.history import Event
 from sentinel_market.protocol.job import JobSpec
@@ -64,13 +66,19 @@ class Accusation:
 
 @dataclass(frozen=True, kw_only=True)
 class EmaView:
-    """The plot of one metric of the EMA check. Its values are natural logarithms if `is_logarithm`."""
+    """The plot of one metric of the EMA check.
+
+    Attributes:
+        is_logarithm: Whether the values are natural logarithms.
+        flagged: The points outside their thresholds.
+    """
 
     stage: int
     tensor: str
     metric: str
     is_logarithm: bool
     points: list[EmaPoint]
+    flagged: list[EmaPoint]
 
     @property
     def key(self) -> tuple[int, str, str]:
@@ -88,6 +96,7 @@ class CaseView:
         ema: The plot of the EMA check's metric, if the finding has one.
         audit: Sentences on why the step was checked, and on the result. It is empty without a finding.
         ruling: Sentences on the report, the rulings and the slash. It is empty without a case.
+        transaction: The transaction of the slash.
         rewards: A sentence for each verifier that got a share of the slash.
         names: The display names from the machines' listings, by account.
     """
@@ -103,17 +112,27 @@ class CaseView:
     ema: EmaView | None
     audit: list[str]
     ruling: list[str]
+    transaction: TransactionView | None
     rewards: list[str]
     names: dict[str, str]
 
 
 def build_case_view(
-    accusation: Accusation, job: Job, rewards: Sequence[Event], *, spec: JobSpec | None, names: dict[str, str]
+    accusation: Accusation,
+    job: Job,
+    rewards: Sequence[Event],
+    *,
+    spec: JobSpec | None,
+    names: dict[str, str],
+    chain_id: int,
 ) -> CaseView:
     """Return the view of an accusation."""
     finding = accusation.finding
     case = accusation.case
     step = accusation.find_step(spec)
+    ema = None
+    if finding is not None and finding.ema is not None:
+        ema = build_ema_view(finding.ema, finding.replica, job.terms.replicas)
     return CaseView(
         case_id=None if case is None else case.id,
         status=accusation.status,
@@ -123,28 +142,50 @@ def build_case_view(
         stage=accusation.accused.slot % job.terms.stages,
         step=step,
         headline=_HEADLINES[accusation.status].format(step=f"step {step:,}" if step else "a step", job=job.number),
-        ema=build_ema_view(finding.ema, job.terms.replicas) if finding and finding.ema else None,
+        ema=ema,
         audit=describe_finding(finding, accusation.worker) if finding else [],
         ruling=describe_case(case, accusation.worker) if case else [],
+        transaction=build_transaction_view(case.slash.transaction, chain_id) if case and case.slash else None,
         rewards=[describe_event(event.kind, event.account, amount=event.amount) for event in rewards],
         names=names,
     )
 
 
-def build_ema_view(history: EmaHistory, num_replicas: int) -> EmaView:
-    """Return the data for a plot, with steps that count from 1. A round is plotted at its first step."""
-    points = [
-        (cursor * num_replicas + 1, value / PPM, _scale_threshold(lower), _scale_threshold(upper))
-        for cursor, value, lower, upper in history.points
-    ]
+def build_ema_view(history: EmaHistory, replica: int, num_replicas: int) -> EmaView:
+    """Return the data for a plot, with the steps of `number_step`. An update is plotted at its first step.
+
+    A threshold beyond the metric's range never flags anything, so it is drawn at the end of that range.
+    """
+    lowest, highest = _get_range(history.metric)
+    points, flagged = [], []
+    for cursor, value, lower, upper in history.points:
+        low = lowest if lower is None else max(lowest, lower / PPM)
+        high = highest if upper is None else min(highest, upper / PPM)
+        thresholds = (None, None) if lower is upper is None else (_keep_finite(low), _keep_finite(high))
+        point = (cursor * num_replicas + replica + 1, value / PPM, *thresholds)
+        points.append(point)
+        if is_outlier(value, lower, upper):
+            flagged.append(point)
     return EmaView(
         stage=history.stage,
         tensor=history.tensor,
         metric=history.metric,
         is_logarithm=history.is_logarithm,
         points=points,
+        flagged=flagged,
     )
 
 
-def _scale_threshold(millionths: int | None) -> float | None:
-    return None if millionths is None else millionths / PPM
+def is_outlier(value: int, lower: int | None, upper: int | None) -> bool:
+    """Return whether a value of an `EmaHistory` is outside its thresholds."""
+    return (lower is not None and value < lower) or (upper is not None and value > upper)
+
+
+def _get_range(metric: str) -> tuple[float, float]:
+    if metric.endswith("cosine") or metric == "relative_mean":
+        return -1.0, 1.0
+    return {"sign_flips": (0.0, 1.0), "l2": (0.0, math.inf)}.get(metric, (-math.inf, math.inf))
+
+
+def _keep_finite(threshold: float) -> float | None:
+    return threshold if math.isfinite(threshold) else None

@@ -10,19 +10,27 @@ from dataclasses import asdict, dataclass
 
 from sentinel_market.coordinator.page.views.case import Accusation
 from sentinel_market.coordinator.page.views.rounds import (
-    DistanceView,
     EventView,
     RoundView,
     describe_events,
-    list_distances,
     list_rounds,
     match_messages,
     measure_throughput,
 )
+from sentinel_market.coordinator.page.views.workers import (
+    LossMarks,
+    SuspectView,
+    WorkerView,
+    build_worker_view,
+    count_strikes,
+    find_suspects,
+    format_worker_id,
+    list_marks,
+)
 from sentinel_market.coordinator.services.audits import JobAudits
-from sentinel_market.protocol.history import Event, Round
+from sentinel_market.protocol.history import AccountHistory, Event, Round
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.market import Job, RoundRecord, Terms
+from sentinel_market.protocol.market import Job, Lease, LeaseId, RoundRecord, Terms
 from sentinel_market.protocol.messages import RoundMessage
 from sentinel_market.protocol.pool import Pool
 from sentinel_market.protocol.status import Status
@@ -70,11 +78,13 @@ class SlotView:
         state: "training", "waiting" (for another stage, or with the whole job), "joining" (claimed, but not in the
             roster yet, as while a newcomer catches up), "vacant" or "ended".
         worker: The account that holds the slot, or that held it last in a job that has ended.
+        worker_id: The `id` of that account's lease.
     """
 
     slot: int
     state: str
-    worker: str | None
+    worker: str | None = None
+    worker_id: str | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -115,6 +125,9 @@ class JobDetailView:
         seconds_left: The remaining time, at the pace of `tokens_per_second`. The submitter's terminal shows it too.
         settings: Pairs of a title and a value, like `terms`.
         grid: The slots, with a row for each replica and a column for each stage.
+        strikes: The strikes at the newest record of each worker that has any, by its `id`.
+        suspects: The workers that have lied or may have, beginning with the slashed ones.
+        inspected: The worker that the request names, or else the first suspect.
         slot_times: By slot, the milliseconds that its newest worker says it has computed, and the rest of the time
             for which it has held the slot. A worker without an update is left out.
         training_curve: Pairs of a step and a loss in nats, like `validation_curve`. The loss is the mean over the
@@ -152,6 +165,9 @@ class JobDetailView:
     settings: list[tuple[str, str]]
     terms: list[tuple[str, str]]
     grid: list[list[SlotView]]
+    strikes: dict[str, int]
+    suspects: list[SuspectView]
+    inspected: WorkerView | None
     slot_times: dict[int, tuple[int, int]]
     training_curve: list[tuple[int, float]]
     validation_curve: list[tuple[int, float]]
@@ -161,7 +177,7 @@ class JobDetailView:
     tally: AuditTally | None
     replayed_steps: int | None
     rounds: list[RoundView]
-    distances: list[DistanceView]
+    marks: LossMarks
     findings: list[AccusationSummary]
     events: list[EventView]
     pull_command: str
@@ -177,6 +193,8 @@ class FeedProgress:
         training_curve: Pairs of a step and a loss.
         rounds: The newest rounds, oldest first.
         events: The newest events, newest first.
+        accounts: The account of each lease.
+        totals: The totals in this job of each accused account.
     """
 
     record: RoundRecord | None
@@ -194,6 +212,8 @@ class FeedProgress:
     audits: JobAudits | None
     messages: Sequence[RoundMessage]
     events: Sequence[Event]
+    accounts: dict[LeaseId, str]
+    totals: dict[str, AccountHistory]
     names: dict[str, str]
 
 
@@ -222,9 +242,21 @@ def summarize_job(job: Job, spec: JobSpec | None, wait: Wait, *, verdict: Verdic
 
 
 def build_job_view(
-    job: Job, spec: JobSpec | None, progress: FeedProgress, *, pool: Pool | None, fee_bps: int
+    job: Job,
+    spec: JobSpec | None,
+    progress: FeedProgress,
+    *,
+    pool: Pool | None,
+    fee_bps: int,
+    chain_id: int,
+    worker: LeaseId | None,
 ) -> JobDetailView:
-    """Return the view of a job. `pool` is the pool that has paid for the job, if any."""
+    """Return the view of a job.
+
+    Args:
+        pool: The pool that has paid for the job, if any.
+        worker: The worker whose metrics the visitor has asked for, if any.
+    """
     summary = summarize_job(job, spec, progress.wait, verdict=progress.verdict, fee_bps=fee_bps)
     explained = match_messages(progress.rounds, progress.messages)
     throughput, tokens_per_second = ([], None) if spec is None else measure_throughput(spec, progress.rounds)
@@ -239,6 +271,14 @@ def build_job_view(
     for state, steps in asdict(job.payroll.steps).items():
         pay[state] = PayView(amount=show_amount(steps * job.terms.price), steps=steps)
     in_escrow = job.budget - job.spent(fee_bps) - job.refund
+    suspects = find_suspects(
+        job.terms, spec, explained, accusations=progress.accusations, accounts=progress.accounts, totals=progress.totals
+    )
+    worker = worker or next(iter(suspects), None)
+    inspected = None
+    if worker is not None and worker in progress.accounts:
+        account = progress.accounts[worker]
+        inspected = build_worker_view(job.terms, explained, progress.accusations, worker=worker, account=account)
     return JobDetailView(
         summary=summary,
         submitter=job.submitter,
@@ -263,6 +303,9 @@ def build_job_view(
         settings=[] if spec is None else list_training_settings(spec),
         terms=list_terms(job.terms),
         grid=_build_grid(job, progress),
+        strikes=count_strikes(explained),
+        suspects=list(suspects.values()),
+        inspected=inspected,
         slot_times=progress.slot_times,
         training_curve=list(progress.training_curve),
         validation_curve=list(progress.validation_curve),
@@ -272,8 +315,8 @@ def build_job_view(
         tally=progress.audits.tally if progress.audits else None,
         replayed_steps=progress.audits.replayed_steps if progress.audits else None,
         rounds=[] if spec is None else list_rounds(spec, explained, progress.accusations, progress.audits),
-        distances=list_distances(explained, progress.accusations, job.terms.replicas),
-        events=describe_events(progress.events, explained),
+        marks=list_marks(spec, explained, progress.accusations),
+        events=describe_events(progress.events, explained, chain_id),
         pull_command=f"sentinel job pull {job.number} {summary.name.replace(' ', '-') or 'my-model'}",
         names=progress.names,
         findings=[_summarize_accusation(accusation, spec) for accusation in progress.accusations],
@@ -367,7 +410,7 @@ def _build_grid(job: Job, progress: FeedProgress) -> list[list[SlotView]]:
         replica_start = index - index % stages
         is_complete = all(member in holders for member in roster[replica_start : replica_start + stages])
         state = "training" if is_complete and not progress.wait.text else "waiting"
-        cells[index] = SlotView(slot=holder.id.slot, state=state, worker=holder.worker)
+        cells[index] = _build_held_slot(holder, state)
     for stage in range(stages):  # The slots that are not in the roster fill the remaining cells of their stage.
         indices = range(stage, len(job.slots), stages)
         free_indices = [index for index in indices if index not in cells]
@@ -389,5 +432,9 @@ def _build_idle_slot(job: Job, number: int, *, is_stalled: bool) -> SlotView:
     else:
         state = "waiting" if is_stalled else "joining"
     if slot.newest is None or state == "vacant":
-        return SlotView(slot=number, state=state, worker=None)
-    return SlotView(slot=number, state=state, worker=slot.newest.worker)
+        return SlotView(slot=number, state=state)
+    return _build_held_slot(slot.newest, state)
+
+
+def _build_held_slot(lease: Lease, state: str) -> SlotView:
+    return SlotView(slot=lease.id.slot, state=state, worker=lease.worker, worker_id=format_worker_id(lease.id))

@@ -1,27 +1,26 @@
-"""Derive a job's throughput, outcomes of updates, EMA distances and event log from its newest rounds.
+"""Derive a job's throughput, outcomes of updates and event log from its newest rounds.
 
-Audits come from signed proofs, and distances from the rounds' messages. Only a message whose record is on chain counts.
+Audits come from signed proofs, and flags from the rounds' messages. Only a message whose record is on chain counts.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final, Literal
 
-from sentinel_market.coordinator.page.views.case import Accusation, EmaPoint, EmaView, build_ema_view
+from sentinel_market.coordinator.page.views.case import Accusation
+from sentinel_market.coordinator.page.views.transactions import TransactionView, build_transaction_view
 from sentinel_market.coordinator.services.audits import JobAudits
 from sentinel_market.protocol.history import Event, Round
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import NO_UPDATE, LeaseId
-from sentinel_market.protocol.messages import MAX_EMA_POINTS, RoundMessage, collect_drops
+from sentinel_market.protocol.messages import RoundMessage, collect_drops
 from sentinel_market.protocol.rounds import choose_replicas
 from sentinel_market.verification.events import describe_event
 
 _MAX_ROUNDS: Final = 24
-_MAX_DISTANCE_POINTS: Final = 300
 _THROUGHPUT_ROUNDS: Final = 5
 
 Outcome = Literal["merged", "audited", "flagged", "left_out", "missing", "late", "voided", "rejected", "slashed"]
@@ -62,14 +61,6 @@ class ExplainedRound:
 
 
 @dataclass(frozen=True, kw_only=True)
-class DistanceView:
-    """The EMA distance of one tensor in the recorded steps, and in the steps that were rejected."""
-
-    ema: EmaView
-    rejected: list[EmaPoint]
-
-
-@dataclass(frozen=True, kw_only=True)
 class EventView:
     """A line of the event log. `text` is a sentence that names accounts by their full addresses."""
 
@@ -77,6 +68,7 @@ class EventView:
     kind: str
     text: str
     case_id: str | None
+    transaction: TransactionView
 
 
 def match_messages(rounds: Sequence[Round], messages: Iterable[RoundMessage]) -> list[ExplainedRound]:
@@ -134,35 +126,6 @@ def _build_round(
     return view
 
 
-def list_distances(
-    rounds: Sequence[ExplainedRound], accusations: Sequence[Accusation], num_replicas: int
-) -> list[DistanceView]:
-    """Concatenate the EMA summaries of the rounds into a curve per tensor and metric."""
-    points: defaultdict[tuple[int, str, str], dict[int, EmaPoint]] = defaultdict(dict)
-    views = {}
-    for explained in rounds:
-        if explained.message is None:
-            continue
-        for history in explained.message.ema:
-            ema = build_ema_view(history, num_replicas)
-            views[ema.key] = ema
-            points[ema.key] |= {point[0]: point for point in ema.points}
-
-    rejected: defaultdict[tuple[int, str, str], list[EmaPoint]] = defaultdict(list)
-    for accusation in accusations:
-        if accusation.finding is not None and accusation.finding.ema is not None:
-            ema = build_ema_view(accusation.finding.ema, num_replicas)
-            rejected[ema.key] += ema.points[-1:]
-
-    distances = []
-    for key in sorted(views)[:MAX_EMA_POINTS]:
-        newest = [points[key][step] for step in sorted(points[key])[-_MAX_DISTANCE_POINTS:]]
-        if newest:
-            in_range = [point for point in rejected[key] if point[0] >= newest[0][0]]
-            distances.append(DistanceView(ema=replace(views[key], points=newest), rejected=in_range))
-    return distances
-
-
 def measure_throughput(spec: JobSpec, rounds: Sequence[Round]) -> tuple[list[tuple[int, float]], float | None]:
     """Return the tokens per second of each round that has steps, by its last step, and their recent mean."""
     spans = []
@@ -177,7 +140,7 @@ def measure_throughput(spec: JobSpec, rounds: Sequence[Round]) -> tuple[list[tup
     return [(steps, round(tokens / seconds, 2)) for steps, tokens, seconds in spans], mean
 
 
-def describe_events(events: Sequence[Event], rounds: Sequence[ExplainedRound]) -> list[EventView]:
+def describe_events(events: Sequence[Event], rounds: Sequence[ExplainedRound], chain_id: int) -> list[EventView]:
     """Return the event log, newest first like `events`. A drop has the verifier's reason while its round is recent."""
     reasons = collect_drops(explained.message for explained in rounds if explained.message)
     views = []
@@ -189,5 +152,8 @@ def describe_events(events: Sequence[Event], rounds: Sequence[ExplainedRound]) -
         text = describe_event(
             event.kind, event.account, amount=event.amount, reason=reason, slot=event.slot, steps=event.steps
         )
-        views.append(EventView(time=event.time, kind=event.kind, text=text, case_id=event.case))
+        transaction = build_transaction_view(event.transaction, chain_id)
+        views.append(
+            EventView(time=event.time, kind=event.kind, text=text, case_id=event.case, transaction=transaction)
+        )
     return views

@@ -12,10 +12,12 @@ from sentinel_market.protocol.messages import (
     MAX_EMA_POINTS,
     MAX_FINDINGS,
     MAX_MESSAGE_BYTES,
+    MAX_WORKER_CURVES,
     EmaHistory,
     Finding,
     Reason,
     RoundMessage,
+    WorkerCheck,
 )
 
 DIGEST = "f" * 64
@@ -54,6 +56,9 @@ def test_the_largest_message_of_a_round_fits_its_limit(num_slots: int) -> None:
         reason=TEXT,
         ema=make_history(MAX_EMA_POINTS),
     )
+    # The curves of a round share `MAX_EMA_POINTS` points, unless they are more than that.
+    history = make_history(max(1, MAX_EMA_POINTS // (MAX_WORKER_CURVES * num_slots)))
+    check = WorkerCheck(worker=lease, strikes=UINT16, curves=(history,) * MAX_WORKER_CURVES)
     message = RoundMessage(
         job=DIGEST,
         record=record,
@@ -62,7 +67,7 @@ def test_the_largest_message_of_a_round_fits_its_limit(num_slots: int) -> None:
         drops=(reason,) * num_slots,
         findings=(finding,) * min(num_slots, MAX_FINDINGS),
         failure=reason,
-        ema=(make_history(1),) * MAX_EMA_POINTS,  # A round's summary has this many points in all its curves.
+        checks=(check,) * num_slots,
     )
 
     assert len(message.model_dump_json()) <= max_round_message_bytes(num_slots) <= MAX_MESSAGE_BYTES
