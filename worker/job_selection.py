@@ -13,7 +13,6 @@ from typing import Final
 
 from sentinel_market.network.chain.vault import Account
 from sentinel_market.node.policy import JobPolicy
-from sentinel_market.protocol.costs.rates import hourly_price
 from sentinel_market.protocol.costs.storage import checkpoint_bytes, round_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Machine
@@ -42,7 +41,7 @@ class Opening:
         missing: The workers that the replica lacks, including this slot's worker.
         waiting: The workers that it has.
         is_queued: Whether the job's verifier has no room for it.
-        hourly_pay: The result of `stated_hourly_pay`.
+        hourly_pay: The result of `planned_hourly_pay`.
     """
 
     number: int
@@ -128,11 +127,6 @@ def _require_transfer(purpose: str, num_bytes: int, bits_per_second: int, second
             f"this machine's link is too slow to {purpose}, "
             f"which takes {format_gigabytes(num_bytes)} within {format_duration(seconds)}"
         )
-
-
-def stated_hourly_pay(job: Job, spec: JobSpec) -> int:
-    """Return the pay for an hour at the pace that the job file states for its median worker, in base units."""
-    return hourly_price(job.terms.price * spec.usual_update_steps, spec.rounds.seconds + spec.rounds.record_seconds)
 
 
 def find_missing_stake(job: Job, position: Position, account: Account) -> int:

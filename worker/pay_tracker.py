@@ -12,14 +12,15 @@ from collections import deque
 from statistics import median_low
 from typing import Final, NamedTuple
 
-from sentinel_market.node.clock import Clock
+from sentinel_market.network.pay import read_hourly_pay
+from sentinel_market.node.participant import Participant
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.costs.rates import hourly_price
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Lease, LeaseId
 from sentinel_market.protocol.rounds import max_stall_seconds, max_unrecorded_seconds, max_unrecorded_steps
 from sentinel_market.utils.amounts import show_amount
-from sentinel_market.utils.errors import JobUnavailableError
+from sentinel_market.utils.errors import ChainUnavailableError, JobUnavailableError
 from sentinel_market.utils.text import format_count
 
 log = logging.getLogger(__name__)
@@ -58,8 +59,11 @@ class PayTracker:
         min_hourly_pay: The owner's minimum, in base units.
     """
 
-    def __init__(self, spec: JobSpec, lease: Lease, clock: Clock, *, price: int, min_hourly_pay: int) -> None:
-        self._clock = clock
+    def __init__(
+        self, spec: JobSpec, lease: Lease, participant: Participant, *, price: int, min_hourly_pay: int
+    ) -> None:
+        self._clock = participant.clock
+        self._chain = participant.chain
         self._spec = spec
         self._min_hourly_pay = min_hourly_pay
         self._worker = lease.id
@@ -72,7 +76,7 @@ class PayTracker:
         self._decided_seconds = 0.0
         self._paid_steps = 0
         self._training_seconds = 0.0
-        self._start_time = self._progress_time = self._step_time = self._update_time = clock.now()
+        self._progress_time = self._step_time = self._update_time = self._clock.now()
 
     @property
     def seconds_since_step(self) -> float:
@@ -161,20 +165,17 @@ class PayTracker:
         log.info("Job %d, record %d: %s went unpaid, because %s.", job.number, job.rounds, work, reason)
 
     def log_pay(self, snapshot: JobSnapshot) -> None:
-        """Log the hourly pay over all the time in the slot, with every wait.
-
-        Steps that await a record count as pending pay, or else the rate would lag by a round.
-        """
-        earned = self._price * self._paid_steps
-        pending = self._price * self._num_unrecorded
-        seconds_in_slot = max(1, self._clock.now() - self._start_time)
-        hourly = hourly_price(earned + pending, seconds_in_slot)
+        """Log the pay, and once a record has paid a step, the hourly pay that `status` and the web page show too."""
+        try:
+            hourly = read_hourly_pay(self._chain, snapshot.job, self._worker)
+        except ChainUnavailableError:  # A line of the log must not interrupt the work.
+            hourly = None
         log.info(
-            "Job %d: %s recorded and %s pending, which is %s an hour.",
+            "Job %d: %s recorded and %s pending.%s",
             snapshot.job.number,
-            show_amount(earned),
-            show_amount(pending),
-            show_amount(hourly),
+            show_amount(self._price * self._paid_steps),
+            show_amount(self._price * self._num_unrecorded),
+            "" if hourly is None else f" The records have paid {show_amount(hourly)} an hour.",
         )
 
     def _require_min_pay(self) -> None:

@@ -100,7 +100,7 @@ def train_lease(session: JobSession, lease_manager: LeaseManager, trainer: Stage
     """
     spec, lease = session.spec, lease_manager.lease
     price = lease_manager.job.terms.price
-    pay = PayTracker(spec, lease, session.participant.clock, price=price, min_hourly_pay=policy.min_hourly_pay)
+    pay = PayTracker(spec, lease, session.participant, price=price, min_hourly_pay=policy.min_hourly_pay)
     member = None
     paid_at_failure = None
     warnings = WarningLog(log)

@@ -19,6 +19,7 @@ from sentinel_market.node.discovery import OpenJobsPoller
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.presence import send_status
+from sentinel_market.protocol.costs.rates import planned_hourly_pay
 from sentinel_market.protocol.job import JobSpec, require_current_version
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.waits import awaits_submitter, verifier_silence
@@ -42,7 +43,6 @@ from worker.job_selection import (
     find_missing_stake,
     require_worthwhile,
     should_switch,
-    stated_hourly_pay,
 )
 from worker.lease import AWAITS_SUBMITTER, VERIFIER_IS_AWAY, JobIdleError
 
@@ -230,7 +230,7 @@ class JobSearch:
             return None
         if awaits_submitter(job, statuses, participant.chain.network.contact_seconds):
             raise JobIdleError(AWAITS_SUBMITTER)
-        hourly_pay = stated_hourly_pay(job, spec)
+        hourly_pay = planned_hourly_pay(spec, job.terms.price)
         opening = describe_opening(
             job, slot, statuses, hourly_pay=hourly_pay, full_verifier=full_verifier, min_replicas=spec.min_replicas
         )

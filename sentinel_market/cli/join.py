@@ -247,7 +247,7 @@ def _ask_consent(
     terms |= describe_terms(
         context.reader, consent.options, stake=stake, added_stake=consent.added_stake, hourly_price=hourly_price
     )
-    terms["Traffic"] = describe_traffic(machine, consent.options.role)
+    terms["Traffic"] = describe_traffic(consent.options.role)
     has_accepted = any(earlier.covers(consent) for earlier in read_consents(context.settings))
     if has_accepted:
         terms = {label: text for label, text in terms.items() if label in ("Machine", "Pay", "Traffic")}

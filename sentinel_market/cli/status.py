@@ -211,7 +211,8 @@ def _describe_work(status: AccountStatus) -> _Fields:
         if status.program.options is not None:
             yield from status.program.options.describe().items()
     for job in status.working:
-        yield "Training", _describe_job(job)
+        rates = " and ".join(map(show_amount, status.hourly_pay[job.number]))
+        yield "Training", _describe_job(job) + (f", at {rates} an hour" if rates else "")
     for job in status.verifying:
         yield "Verifying", _describe_job(job)
     for job in status.submitted:

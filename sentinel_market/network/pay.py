@@ -6,8 +6,9 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 
 from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.protocol.costs.rates import measure_hourly_pay
 from sentinel_market.protocol.held_pay import PayWait, explain_held_pay
-from sentinel_market.protocol.market import Job
+from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.protocol.settlement import Position, StepTotals
 from sentinel_market.utils.amounts import brief_amount
 
@@ -51,6 +52,12 @@ class JobPay:
             if amounts[state]:
                 parts.append(f"{brief_amount(amounts[state])} {state} {reason}")
         return ", ".join(parts)
+
+
+def read_hourly_pay(chain: ChainClient, job: Job, worker: LeaseId) -> int | None:
+    """Return `measure_hourly_pay` of a lease at the block of `job`. Raises ChainUnavailableError."""
+    lease = chain.market.get_lease(job.id, worker, block=job.block)
+    return measure_hourly_pay(lease, chain.market.list_record_times(job)[-1])
 
 
 def read_pay(chain: ChainClient, job: Job, account: str) -> JobPay:

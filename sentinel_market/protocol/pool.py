@@ -51,15 +51,12 @@ class WorkerEstimate(JsonModel):
         gpu_bytes: The least free memory of a GPU that holds the job, or 0 if the job is only for CPUs.
         host_bytes: The free main memory that such a machine needs.
         daily_down, daily_up: The bytes of a day, or of the whole job if that is shorter.
-        step_ms: The time of a step on `device`, with its waits.
     """
 
     gpu_bytes: Bytes
     host_bytes: Bytes
     daily_down: Bytes
     daily_up: Bytes
-    device: Annotated[str, Field(pattern=r"^[ -~]{1,64}$")]
-    step_ms: Annotated[int, Field(ge=1, lt=2**53)]
 
 
 class Proposal(JsonModel):

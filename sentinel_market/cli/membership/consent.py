@@ -18,7 +18,7 @@ from sentinel_market.protocol.costs.rates import (
     VERIFIER_ACCEPTED_PERCENT,
     usual_hourly_price,
 )
-from sentinel_market.protocol.listing import ListedRole, Machine
+from sentinel_market.protocol.listing import ListedRole
 from sentinel_market.protocol.settlement import MAX_PERIOD_SECONDS
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError
@@ -95,14 +95,12 @@ def describe_terms(
     return terms | {"Disk": f"Up to {options.max_disk_gb} GB of base models, and the files of the last week's jobs."}
 
 
-def describe_traffic(machine: Machine | None, role: ListedRole) -> str:
-    """Return the traffic of a day: that of a large run, and the most that a measured link carries."""
-    from sentinel_market.submitter.quoting.traffic import describe_link_traffic  # It is slow to import.
-
-    text = f"By our calculation, a {role} in a large pretraining run has {_PRETRAINING_TRAFFIC[role]} a day."
-    if machine is not None:
-        text += f" Other jobs can keep this link busy, which is about {describe_link_traffic(machine)}."
-    return f"{text} `--max-mbps 10` limits each direction to 108 GB a day."
+def describe_traffic(role: ListedRole) -> str:
+    """Return the traffic of a day in a large run, and the way to limit it."""
+    return (
+        f"By our calculation, a {role} in a large pretraining run has {_PRETRAINING_TRAFFIC[role]} a day. "
+        "Other jobs can keep the link busy. `--max-mbps 10` limits each direction to 108 GB a day."
+    )
 
 
 def _describe_pay(options: RoleOptions, hourly_price: int | None) -> str:

@@ -11,7 +11,7 @@ from sentinel_market.network.chain.staking import RESERVE_TRANSACTIONS, gas_rese
 from sentinel_market.network.chain.vault import Account
 from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.keys import Identity
-from sentinel_market.network.pay import JobPay, read_pay
+from sentinel_market.network.pay import JobPay, read_hourly_pay, read_pay
 from sentinel_market.protocol.history import Drop
 from sentinel_market.protocol.market import Job
 from sentinel_market.utils.errors import SentinelError
@@ -34,6 +34,7 @@ class AccountStatus:
         low_on_gas: The addresses in `gas` that can pay for only a few more transactions.
         program: The identity's worker or verifier.
         working: The running jobs in which the account is a worker.
+        hourly_pay: The measured hourly pay of each slot that it holds in those jobs, by the job's number.
         verifying: The running jobs that name it as their verifier.
         submitted: Its own jobs that are not refunded yet.
         drops: Its newest drops, or None if the coordinator does not give them.
@@ -51,6 +52,7 @@ class AccountStatus:
     low_on_gas: tuple[str, ...]
     program: Program | None
     working: tuple[Job, ...]
+    hourly_pay: dict[int, list[int]]
     verifying: tuple[Job, ...]
     submitted: tuple[Job, ...]
     drops: tuple[Drop, ...] | None
@@ -77,6 +79,7 @@ def read_status(chain: ChainClient, settings: Settings, accounts: Sequence[Ident
         if is_verifier and vault.hot_key != account:
             needed_gas[account] = reserve // RESERVE_TRANSACTIONS  # A verifier's cold key rarely sends anything.
         pay = _read_all_pay(chain, account, open_jobs, block)
+        working = tuple(job for job in running_jobs if _holds_slot(account, job))
         status = AccountStatus(
             account=account,
             identity=identity,
@@ -89,7 +92,8 @@ def read_status(chain: ChainClient, settings: Settings, accounts: Sequence[Ident
             gas=gas,
             low_on_gas=tuple(address for address, wei in gas.items() if wei < needed_gas[address]),
             program=None if identity is None else read_program(settings, identity.name),
-            working=tuple(job for job in running_jobs if _holds_slot(account, job)),
+            working=working,
+            hourly_pay={job.number: _read_hourly_pay(chain, account, job) for job in working},
             verifying=tuple(job for job in running_jobs if job.terms.verifier == account),
             submitted=tuple(job for job in open_jobs if job.submitter == account),
             drops=_read_drops(chain, account) if vault.hot_key or vault.stake else (),
@@ -105,6 +109,11 @@ def _read_all_pay(chain: ChainClient, account: str, open_jobs: Sequence[Job], bl
         jobs[position.job] = chain.market.get_job(position.job, block=block)
     entries = [read_pay(chain, job, account) for job in sorted(jobs.values(), key=lambda job: job.number)]
     return tuple(entry for entry in entries if entry.position.reserved or entry.has_steps)
+
+
+def _read_hourly_pay(chain: ChainClient, account: str, job: Job) -> list[int]:
+    rates = [read_hourly_pay(chain, job, lease.id) for lease in job.holders.values() if lease.worker == account]
+    return [rate for rate in rates if rate is not None]
 
 
 def _read_late_pay(chain: ChainClient, account: str) -> dict[int, str]:

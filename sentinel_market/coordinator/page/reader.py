@@ -86,6 +86,7 @@ class ViewReader:
             admitted=admitted,
             audits={verifier: self._audits.sum_audits(verifier) for verifier in admitted},
             open_jobs=[(job, spec, self._summarize(job, spec)) for job, spec in newest_open],
+            record_times={job.id: self._find_record_time(job) for job, _ in newest_open},
             num_open_jobs=len(open_jobs),
             recent_jobs=self._summarize_all(history.list_jobs(limit=_RECENT_JOBS)),
             leaders=leaders,
@@ -245,6 +246,11 @@ class ViewReader:
         if job_id is None:
             raise HTTPException(404, "there is no job with this number")
         return self._chain.market.get_job(job_id)
+
+    def _find_record_time(self, job: Job) -> int:
+        """Return the time of a job's newest record, or the time of `job` while the index has another one."""
+        rounds = self._history.list_rounds(job.id, limit=1)
+        return rounds[0].time if rounds and rounds[0].digest == job.newest_record else job.time
 
     def _summarize_all(self, jobs: Iterable[Job]) -> list[JobSummary]:
         return [self._summarize(job, self._history.get_spec(job.id)) for job in jobs]

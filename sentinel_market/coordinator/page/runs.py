@@ -24,7 +24,7 @@ from sentinel_market.coordinator.page.views.job import (
     list_training_settings,
 )
 from sentinel_market.coordinator.page.views.market import build_leaderboard
-from sentinel_market.coordinator.page.views.needs import NEEDS_NOTE, list_needs
+from sentinel_market.coordinator.page.views.needs import NEEDS_NOTE, describe_hourly_pay, list_needs
 from sentinel_market.coordinator.page.views.run import (
     GenerationView,
     PlanView,
@@ -163,7 +163,10 @@ class RunReader(ViewReader):
         if spec is None or plan is None or problem:
             return []
         job = pool.last_accepted  # A successor may have another stake.
-        return list_needs(spec, job.terms if job else pool.terms, plan.proposal.worker)
+        terms = job.terms if job else pool.terms
+        recorded_at = self._find_record_time(job) if job else 0
+        hourly_pay = describe_hourly_pay(spec, terms.price, job=job, recorded_at=recorded_at)
+        return list_needs(spec, terms, plan.proposal.worker, hourly_pay)
 
     def _list_tainting_jobs(self, jobs: Sequence[Job], rows: Sequence[RunJobView]) -> list[Job]:
         """Return the earlier jobs of which the last job's model has steps from a failed pay period or later."""

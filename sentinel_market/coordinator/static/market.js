@@ -95,7 +95,7 @@ function openJobsCard(market) {
   const unlisted = market.num_open_jobs - market.open_jobs.length;
   return card(
     "Jobs that need workers",
-    { hint: "Jobs pay per step. The hourly rate assumes the throughput that the job plans for." },
+    { hint: "Jobs pay per step. The hourly pay is the job's plan, until its records show what its median worker gets." },
     table(market.open_jobs, {
       key: (job) => job.summary.number,
       columns: [
@@ -113,7 +113,7 @@ function openJobsCard(market) {
         },
         { title: "Stake", isNumber: true, cell: (job) => job.stake },
         { title: "Per step", isNumber: true, cell: (job) => job.step_price },
-        { title: "Per hour", isNumber: true, cell: (job) => strong(`≈ ${job.hourly_pay}`) },
+        { title: "Per hour", isNumber: true, cell: (job) => strong(job.hourly_pay) },
       ],
     }),
     unlisted > 0 && note(`${formatCount(unlisted)} older jobs are open too.`),

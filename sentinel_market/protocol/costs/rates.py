@@ -9,6 +9,7 @@ import math
 from typing import Final
 
 from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.market import Lease
 from sentinel_market.utils.amounts import parse_amount
 
 STEP_TIMEOUT_FACTOR: Final = 10
@@ -42,6 +43,22 @@ def step_price(hourly: int, step_seconds: float) -> int:
 def hourly_price(price: int, step_seconds: float) -> int:
     """Convert a per-step price to an hourly one, rounded down."""
     return price * _HOUR_MS // math.ceil(1000 * step_seconds)
+
+
+def planned_hourly_pay(spec: JobSpec, price: int) -> int:
+    """Return a slot's pay for an hour, at the pace that the job file states for its median worker."""
+    return hourly_price(price * spec.usual_update_steps, spec.rounds.seconds + spec.rounds.record_seconds)
+
+
+def measure_hourly_pay(lease: Lease, recorded_at: int) -> int | None:
+    """Return a lease's recorded pay for an hour in its slot, with every wait, or None before its first recorded step.
+
+    Args:
+        recorded_at: The block time of the job's newest record. Later work is not paid yet, so its time does not count.
+    """
+    if not lease.earned:
+        return None
+    return hourly_price(lease.earned, max(1, min(recorded_at, lease.ends_at) - lease.claimed_at))
 
 
 def lowest_hourly_price(asked: int, *, is_default: bool) -> int:

@@ -19,7 +19,6 @@ from sentinel_market.protocol.pool import (
     Proposal,
     WorkerEstimate,
 )
-from sentinel_market.submitter.quoting.job_time import worker_seconds
 from sentinel_market.submitter.quoting.pricing import total_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.submitter.quoting.traffic import DAY_SECONDS, estimate_traffic
@@ -90,9 +89,8 @@ def plan_pool(request: JobRequest, plan: JobPlan, terms: Terms, *, source: RunSo
 
 
 def estimate_worker(plan: JobPlan) -> WorkerEstimate:
-    """Return the least memory that holds a job in any of its classes, and the pace and traffic of its usual worker."""
+    """Return the least memory that holds a job in any of its classes, and the traffic of its usual worker."""
     spec = plan.spec
-    machine = plan.workload.worker
     in_class = spec.by_class[-1]  # The portable class of a mixed job needs more memory than the native one.
     plans = list_memory_plans(in_class, on_gpu=in_class.compute_class.kind != "cpu", is_verifier=False)
     smallest = choose_memory_plan(plans)
@@ -103,8 +101,6 @@ def estimate_worker(plan: JobPlan) -> WorkerEstimate:
         host_bytes=smallest.host_bytes,
         daily_down=round(traffic.down / days),
         daily_up=round(traffic.up / days),
-        device=machine.device,
-        step_ms=round(1000 * worker_seconds(spec, plan.workload.on_worker(spec, machine))),
     )
 
 

@@ -13,7 +13,6 @@ from typing import Final
 from sentinel_market.engine.config.boundaries import boundary_bytes
 from sentinel_market.engine.config.spec import GradientBits, ParallelismSection, TrainSpec, shard_rows
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.listing import Machine
 from sentinel_market.protocol.pay_waits import count_rounds
 from sentinel_market.utils.text import format_gigabytes
 
@@ -104,9 +103,3 @@ def estimate_traffic(spec: JobSpec) -> JobTraffic:
     )
     egress = spec.num_slots * worker.down + verifier.down + submitter.down
     return JobTraffic(worker=worker, verifier=verifier, submitter=submitter, egress=egress)
-
-
-def describe_link_traffic(machine: Machine) -> str:
-    """Return the traffic of a day in which a machine's link is always busy."""
-    full = Traffic(down=machine.downlink * DAY_SECONDS / 8, up=machine.uplink * DAY_SECONDS / 8)
-    return full.describe(DAY_SECONDS)

@@ -23,7 +23,9 @@ from sentinel_market.coordinator.page import reader
 from sentinel_market.coordinator.page.reader import ViewReader
 from sentinel_market.coordinator.page.views import transactions
 from sentinel_market.coordinator.wheel import build_wheel
+from sentinel_market.network.pay import read_hourly_pay
 from sentinel_market.protocol.causes import Cause
+from sentinel_market.protocol.costs.rates import planned_hourly_pay
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import EmaHistory, Reason, WorkerCheck, open_envelope
 from sentinel_market.protocol.status import Awaited, Status
@@ -33,7 +35,7 @@ from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import short_address
 from sentinel_market.verification.proofs import make_proof
 from testbed.coordinator import RunningCoordinator, index_all_blocks
-from testbed.jobs_on_chain import slash
+from testbed.jobs_on_chain import close_round, slash
 from testbed.localnet import Party
 from testbed.small_job import COMPUTE_CLASS, DATA, DIGEST, PRICE, make_listing
 from tests.integration.coordinator.support import AUDIT_KEY, Parties, PostedJob, Server, make_finding, wait_until
@@ -141,7 +143,7 @@ def test_the_market_shows_the_machines_the_open_jobs_and_the_leaders(parties: Pa
     assert job["summary"]["model"] == "tiny"
     assert job["vacant_slots"] == 1
     assert job["step_price"] == show_amount(PRICE)
-    assert job["hourly_pay"].endswith(" TEST")
+    assert job["hourly_pay"].endswith(" TEST measured")
     assert view["listings"][0]["classes"] == [job["compute_class"]] == [str(COMPUTE_CLASS)]
     assert view["classes"] == [{"name": str(COMPUTE_CLASS), "workers": 1, "verifiers": 0}]
     assert {"account": slashed.honest.account, "steps": 2, "earned": show_amount(2 * PRICE)} in view["leaderboard"]
@@ -466,6 +468,34 @@ def test_the_page_has_one_count_of_audits_and_one_pace(parties: Parties, server:
     assert pace.seconds_left == view["seconds_left"]
     assert pace.tokens_per_second == view["tokens_per_second"]
     assert [value for _, value in view["settings"] if "%" in value] == []
+
+
+def test_the_log_the_status_and_the_page_give_one_hourly_pay(
+    parties: Parties, server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job, worker = parties.post_job(stages=2), parties.net.party(parties.net.reader.deployment.min_stake)
+    server.client(parties.submitter).put_job_file(job.id, job.spec.to_bytes())
+    lease, number = job.claim(worker, 0), job.read().number
+
+    def is_listed_with(hourly_pay: str) -> bool:
+        rows = get_json(server, "market")["open_jobs"]
+        return (number, hourly_pay) in [(row["summary"]["number"], row["hourly_pay"]) for row in rows]
+
+    wait_until(lambda: is_listed_with(f"{show_amount(planned_hourly_pay(job.spec, PRICE))} planned"))
+    parties.net.advance_time(100)
+    close_round(job.id, parties.verifier, lease, 3)
+    parties.net.advance_time(500)
+
+    chain, state = parties.net.reader, job.read()
+    seconds = chain.reader.block_time(state.newest_record_block) - state.holders[lease].claimed_at
+    hourly_pay = 3 * PRICE * 3600 // seconds
+    assert read_hourly_pay(chain, state, lease) == hourly_pay  # The worker logs this.
+    wait_until(lambda: is_listed_with(f"{show_amount(hourly_pay)} measured"))
+    assert get_json(server, f"jobs/{number}?worker=0-1")["inspected"]["hourly_pay"] == show_amount(hourly_pay)
+    monkeypatch.setenv("SENTINEL_HOME", str(tmp_path))
+    replace(parties.net.network, coordinator=server.url).save(load_settings().network_file)
+    output = " ".join(CliRunner().invoke(cli, ["status", worker.account]).output.split())
+    assert f"at {show_amount(hourly_pay)} an hour" in output
 
 
 def test_unfit_records_break_neither_the_index_nor_the_page(parties: Parties, server: Server) -> None:

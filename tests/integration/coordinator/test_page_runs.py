@@ -177,14 +177,15 @@ def test_a_run_is_tainted_unless_a_successor_goes_back_before_the_false_update(
 
 def test_a_run_shows_its_model_its_needs_and_its_verifiers_newest_texts(parties: Parties, server: Server) -> None:
     sizes = {"gpu_bytes": 0, "host_bytes": 4 * 10**9, "daily_down": 2 * 10**9, "daily_up": 10**9}
-    proposal = Proposal(title="Tales", worker=WorkerEstimate(**sizes, device="CPU", step_ms=36_000))
+    proposal = Proposal(title="Tales", worker=WorkerEstimate(**sizes))
     number = open_run(parties, 10 * UNIT, proposal=proposal)
     view = get_json(server, f"runs/{number}")
     needs = dict(view["needs"])
     assert view["summary"]["plan"]["validation_coverage"] == "at most 64 sequences"
     assert f"of width {SPEC.model.dim}, " in view["summary"]["plan"]["architecture"]
     assert (needs["RAM"], needs["Traffic"]) == ("4.0 GB free", "2.0 GB down and 1.0 GB up a day")
-    assert needs["Pay"] == "0.10 TEST for a step, or about 10.00 TEST an hour on CPU"
+    assert needs["Pay per step"] == "0.10 TEST"
+    assert needs["Pay per hour"].endswith(" TEST planned")
     assert view["generation"] is None
 
     verifier, worker = parties.verifier, parties.workers[0]

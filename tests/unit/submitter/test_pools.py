@@ -15,7 +15,7 @@ import pytest
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.models.architecture import with_architecture
 from sentinel_market.protocol.costs.fees import storage_cost
-from sentinel_market.protocol.costs.rates import hourly_price
+from sentinel_market.protocol.costs.rates import planned_hourly_pay
 from sentinel_market.protocol.costs.review import PriceComparison, compare_prices
 from sentinel_market.protocol.costs.storage import KEEP_RESULT_SECONDS, checkpoint_bytes
 from sentinel_market.protocol.listing import Listing
@@ -173,12 +173,12 @@ def test_the_architecture_is_described_without_adapters_or_hostile_names(method:
     assert describe_architecture(hostile) == "unknown architecture, 12 layers of width 768, 100.1M parameters"
 
 
-def test_the_proposal_states_a_pace_at_which_a_worker_earns_what_it_asks(opened: Quote) -> None:
+def test_the_run_plans_a_pace_at_which_a_worker_earns_about_what_it_asks(opened: Quote) -> None:
     assert opened.pool is not None
     estimate = opened.pool.proposal.worker
     assert estimate is not None
     assert estimate.gpu_bytes == 0 < estimate.host_bytes
-    assert UNIT // 10 <= hourly_price(opened.terms.price, estimate.step_ms / 1000) < UNIT // 5
+    assert UNIT * 9 // 100 <= planned_hourly_pay(opened.spec, opened.terms.price) < UNIT // 5
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,6 @@ from dataclasses import replace
 from sentinel_market.cli.membership.consent import describe_traffic
 from sentinel_market.engine.config.spec import ModelSection, ParallelismSection
 from sentinel_market.submitter.quoting.traffic import Traffic, estimate_traffic
-from testbed.machines import MACHINES
 from testbed.models import make_job_spec
 
 
@@ -28,6 +27,7 @@ def test_the_egress_counts_each_download_of_an_update(lora: ModelSection) -> Non
     assert traffic.egress == (40 + 40) * update + 5 * spec.data.size + 4 * num_trained
 
 
-def test_join_states_the_day_of_a_busy_link() -> None:
-    machine = MACHINES["24gb"].model_copy(update={"uplink": 10**7, "max_downlink": 2 * 10**7})
-    assert "216.0 GB down and 108.0 GB up a day" in describe_traffic(machine, "worker")
+def test_join_states_the_traffic_of_a_run_and_not_the_capacity_of_a_link() -> None:
+    text = describe_traffic("worker")
+    assert "10 to 40 GB" in text
+    assert "GB down" not in text

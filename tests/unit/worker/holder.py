@@ -53,7 +53,7 @@ class Holder:
         self.find_other_work = Mock(return_value=None)
         self.verifier_state: Any = "working"
         lease = job.chain.get_lease(JOB, FIRST)
-        self.pay = PayTracker(job.spec, lease, job.clock, price=job.chain.terms.price, min_hourly_pay=min_hourly_pay)
+        self.pay = PayTracker(job.spec, lease, participant, price=job.chain.terms.price, min_hourly_pay=min_hourly_pay)
         self.lease_manager = LeaseManager(
             participant,
             job.chain.get_job(),

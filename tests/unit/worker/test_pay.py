@@ -145,9 +145,12 @@ def test_the_hourly_pay_counts_every_wait_and_no_unpaid_step(
     holder = Holder(job := start_job())
     caplog.set_level(logging.INFO, "worker.pay_tracker")
     add_update(holder, 5)
+    leaves(holder, 1)
+    assert "an hour" not in caplog.text  # No rate is measured before a record.
+    job.clock.advance(job.chain.get_lease(job.id, FIRST).claimed_at + 240 - job.chain.get_job().time)
     append_record(job, 2, paid=2)
     add_update(holder)
-    leaves(holder, 360, is_training=False)
+    leaves(holder, 120, is_training=False)
     leaves(holder)
 
     assert f"{show_amount(2 * PRICE)} recorded and {show_amount(PRICE)} pending" in caplog.text

@@ -278,7 +278,7 @@ def build_job_view(
     inspected = None
     if worker is not None and worker in progress.accounts:
         account = progress.accounts[worker]
-        inspected = build_worker_view(job.terms, explained, progress.accusations, worker=worker, account=account)
+        inspected = build_worker_view(job, explained, progress.accusations, worker=worker, account=account)
     return JobDetailView(
         summary=summary,
         submitter=job.submitter,

@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from typing import Final
 
 from sentinel_market.coordinator.page.views.job import JobSummary
+from sentinel_market.coordinator.page.views.needs import describe_hourly_pay
 from sentinel_market.engine.config.spec import ComputeClass
 from sentinel_market.network.chain.deployment import Deployment
 from sentinel_market.network.manifest import Network
 from sentinel_market.network.transport.release import Release
-from sentinel_market.protocol.costs.rates import hourly_price, planned_step_seconds
 from sentinel_market.protocol.history import AuditTotals, Leader
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing
@@ -59,7 +59,7 @@ class OpenJobView:
         slots: The number of slots: one for each stage of each replica.
         stake: The stake that one slot reserves.
         step_price: The pay for one step of one slot.
-        hourly_pay: That price per hour, at the job's planned step time.
+        hourly_pay: The result of `describe_hourly_pay`.
     """
 
     summary: JobSummary
@@ -168,12 +168,17 @@ def build_market_view(
     admitted: Sequence[str],
     audits: dict[str, AuditTotals],
     open_jobs: Sequence[tuple[Job, JobSpec | None, JobSummary]],
+    record_times: dict[str, int],
     num_open_jobs: int,
     recent_jobs: list[JobSummary],
     leaders: Sequence[Leader],
     names: dict[str, str],
 ) -> MarketView:
-    """Return the view of the market. In each role the cheapest come first."""
+    """Return the view of the market. In each role the cheapest come first.
+
+    Args:
+        record_times: The time of each open job's newest record, by the job's id.
+    """
     ranked = sorted(listings, key=lambda listing: listing.hourly_price)
     workers = [listing for listing in ranked if listing.role == "worker"]
     verifiers = [listing for listing in ranked if listing.role == "verifier"]
@@ -181,7 +186,7 @@ def build_market_view(
     open_job_views = []
     for job, spec, summary in open_jobs:
         if spec is not None and any(slot.vacant for slot in job.slots):
-            open_job_views.append(_build_open_job_view(job, spec, summary))
+            open_job_views.append(_build_open_job_view(job, spec, summary, recorded_at=record_times[job.id]))
     return MarketView(
         has_faucet=network.faucet,
         symbol=network.symbol,
@@ -247,7 +252,7 @@ def build_listing_view(listing: Listing) -> ListingView:
     )
 
 
-def _build_open_job_view(job: Job, spec: JobSpec, summary: JobSummary) -> OpenJobView:
+def _build_open_job_view(job: Job, spec: JobSpec, summary: JobSummary, *, recorded_at: int) -> OpenJobView:
     return OpenJobView(
         summary=summary,
         compute_class=spec.describe_classes(),
@@ -256,5 +261,5 @@ def _build_open_job_view(job: Job, spec: JobSpec, summary: JobSummary) -> OpenJo
         is_invite_only=bool(job.terms.allowed_workers),
         stake=show_amount(job.terms.stake),
         step_price=show_amount(job.terms.price),
-        hourly_pay=show_amount(hourly_price(job.terms.price, planned_step_seconds(spec))),
+        hourly_pay=describe_hourly_pay(spec, job.terms.price, job=job, recorded_at=recorded_at),
     )

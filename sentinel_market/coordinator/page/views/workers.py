@@ -12,9 +12,10 @@ from typing import Final, Literal
 from sentinel_market.coordinator.page.views.case import Accusation, EmaPoint, EmaView, build_ema_view, is_outlier
 from sentinel_market.coordinator.page.views.rounds import ExplainedRound
 from sentinel_market.protocol.causes import Cause
+from sentinel_market.protocol.costs.rates import measure_hourly_pay
 from sentinel_market.protocol.history import AccountHistory
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.market import LeaseId, Terms
+from sentinel_market.protocol.market import Job, LeaseId, Terms
 from sentinel_market.protocol.messages import WorkerCheck, collect_drops
 from sentinel_market.utils.amounts import show_amount
 
@@ -51,11 +52,17 @@ class SuspectView:
 
 @dataclass(frozen=True, kw_only=True)
 class WorkerView:
-    """One worker of a job. `curves` has its metrics in the recent rounds, and those with a flag come first."""
+    """One worker of a job.
+
+    Attributes:
+        hourly_pay: The result of `measure_hourly_pay`. Only the newest worker of a slot has one.
+        curves: Its metrics in the recent rounds. Those with a flag come first.
+    """
 
     id: str
     slot: int
     account: str
+    hourly_pay: str | None
     curves: list[EmaView]
 
 
@@ -132,9 +139,10 @@ def _describe_losses(totals: AccountHistory) -> str:
 
 
 def build_worker_view(
-    terms: Terms, rounds: Sequence[ExplainedRound], accusations: Sequence[Accusation], *, worker: LeaseId, account: str
+    job: Job, rounds: Sequence[ExplainedRound], accusations: Sequence[Accusation], *, worker: LeaseId, account: str
 ) -> WorkerView:
     """Join a worker's curves of the rounds, and those of its findings, into one curve for each tensor and metric."""
+    terms = job.terms
     parts = []
     for explained in rounds:
         if explained.message is None or worker not in explained.before.roster:
@@ -150,7 +158,15 @@ def build_worker_view(
     keys = sorted({part.key for part in parts})
     curves = [_join_curves([part for part in parts if part.key == key]) for key in keys]
     curves = sorted((curve for curve in curves if curve.points), key=lambda curve: not curve.flagged)
-    return WorkerView(id=format_worker_id(worker), slot=worker.slot, account=account, curves=curves[:_MAX_CURVES])
+    lease = next((slot.newest for slot in job.slots if slot.newest and slot.newest.id == worker), None)
+    hourly_pay = measure_hourly_pay(lease, rounds[-1].after.time) if lease and rounds else None
+    return WorkerView(
+        id=format_worker_id(worker),
+        slot=worker.slot,
+        account=account,
+        hourly_pay=None if hourly_pay is None else show_amount(hourly_pay),
+        curves=curves[:_MAX_CURVES],
+    )
 
 
 def _join_curves(parts: Sequence[EmaView]) -> EmaView:
