@@ -57,6 +57,12 @@ class Presence(BackgroundLoop):
         if previous is None or (previous.state, previous.reason) != (status.state, status.reason):
             self._wake.set()
 
+    def clear_awaited(self) -> None:
+        """Name no awaited worker until the next `set`. The status is sent at once if it has named one."""
+        if self._status is not None and self._status.awaited:
+            self._status = self._status.model_copy(update={"awaited": ()})
+            self._wake.set()
+
     def _run_until_closed(self) -> None:
         while not self._closed.is_set():
             next_renewal = self._clock.now() + self._contact_seconds / RENEWALS_PER_CONTACT_PERIOD

@@ -257,6 +257,13 @@ def count_missing_workers(job: Job, num_replicas: int) -> int:
     return sum(max(0, num_replicas - count) for count in workers_by_stage(job))
 
 
+def warn_of_deadline(job: Job, seconds_left: float | None) -> str:
+    """Return a warning if the job's remaining time at its measured pace passes its deadline, or else ""."""
+    if seconds_left is None or job.time + seconds_left <= job.closes_at:
+        return ""
+    return "At its present pace, the job reaches its deadline before its last step, and then ends unfinished."
+
+
 def describe_admission_wait(account: str) -> str:
     """Return the admission instructions for a new verifier."""
     return f"Waiting for admission. Ask the network's owner to run: sentinel network admit {account}"

@@ -29,6 +29,7 @@ from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.progress import (
     JobProgress,
     PaceReader,
+    add_pace,
     awaits_last_loss,
     describe_refusal,
     find_settling_obstacle,
@@ -140,7 +141,7 @@ class JobHandle:
                 self._upload_shards(job, spec, seconds=interval)
                 source = self._store.read_source(spec.train_spec) or RunSources()
                 progress = read_progress(history, statuses, watch.explain(job, spec, statuses), source)
-                progress = replace(progress, **dict(pace.read(history, progress)))
+                progress = add_pace(progress, job, pace.read(history, progress))
                 if is_refused(job, statuses) and self._connection.is_own(job):
                     job = self.close()
                     progress = replace(progress, wait=None)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from time import monotonic
 from typing import Final
 
@@ -22,6 +22,7 @@ from sentinel_market.protocol.waits import (
     find_verifier_status,
     shorten_reason,
     verifier_silence,
+    warn_of_deadline,
 )
 from sentinel_market.submitter.books import Books
 from sentinel_market.submitter.history import JobHistory
@@ -76,6 +77,13 @@ def read_progress(history: JobHistory, statuses: Sequence[SeenStatus], wait: Wai
         is_stalled=wait.is_stalled,
     )
     return add_metrics(progress, history.spec, history.metrics, history.validation, source=source)
+
+
+def add_pace(progress: JobProgress, job: Job, pace: Pace) -> JobProgress:
+    """Return the progress with its pace, and with a note if the job is too slow for its deadline."""
+    warning = warn_of_deadline(job, pace.seconds_left)
+    notes = (*progress.notes, f"Warning: {warning}") if warning else progress.notes
+    return replace(progress, notes=notes, **dict(pace))
 
 
 def awaits_last_loss(job: Job, progress: JobProgress, spec: JobSpec) -> bool:

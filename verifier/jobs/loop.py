@@ -281,7 +281,7 @@ class JobVerifier:
             return
         awaited = []
         for wait in current.drops.list_waits():
-            if wait.can_blame:
+            if wait.can_blame and not current.is_decided:
                 seconds = int(self._state.clocks.waited(wait.worker, wait.message))
                 seconds_left = max(0, int(wait.deadline.seconds_left))
                 awaited.append(Awaited(worker=wait.worker, seconds=seconds, seconds_left=seconds_left))

@@ -90,6 +90,7 @@ class Round:
             return True
 
         # 4. Merge the paid updates. If that gives NaN or Inf, decide again.
+        self._state.context.presence.clear_awaited()  # A merge can take minutes, and no worker is to blame for them.
         try:
             manifest, harmful = self._merge(self._list_paid(end))
         except NonFiniteError:

@@ -35,12 +35,13 @@ function verdictNotice({ verdict: { state, reason }, best_steps: bestSteps, summ
   return notice(state === "unfinished" ? "warn" : "bad", `${subject} is no success, because ${reason}.${best}`);
 }
 
-/** Return a job's verdict, the doubts about its model, the reason for late pay, and a warning of unruled reports. */
+/** Return a job's verdict, and the warnings about its model, its deadline, late pay and unruled reports. */
 export function payNotices(job, subject = "The job") {
   const unruled = `No judge has ruled on ${plural(job.unruled_reports, "report")} yet. A slash needs a ruling.`;
   return [
     verdictNotice(job, subject),
     notice("warn", job.doubts.join(" ")),
+    notice("warn", job.deadline_warning),
     notice("warn", job.late_pay),
     job.unruled_reports > 0 && notice("warn", unruled),
   ];

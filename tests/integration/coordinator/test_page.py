@@ -464,10 +464,25 @@ def test_the_page_has_one_count_of_audits_and_one_pace(parties: Parties, server:
     tokens_left = (job.spec.training.steps - 4) * job.spec.training.batch_size * job.spec.model.seq_len
     seconds_since_record = view["deadline"] - view["seconds_to_deadline"] - view["events"][1]["time"]
     assert view["seconds_left"] == round(tokens_left / view["tokens_per_second"]) - seconds_since_record
+    assert view["deadline_warning"] == ""
     pace = server.client(parties.submitter).get_pace(job.read().number)
     assert pace.seconds_left == view["seconds_left"]
     assert pace.tokens_per_second == view["tokens_per_second"]
     assert [value for _, value in view["settings"] if "%" in value] == []
+
+
+def test_the_page_warns_when_the_time_left_passes_the_deadline(parties: Parties, server: Server) -> None:
+    job, verifier = parties.post_job(terms={"deadline": parties.net.reader.head_time() + 1000}), parties.verifier
+    server.client(parties.submitter).put_job_file(job.id, job.spec.to_bytes())
+    roster = [job.claim(parties.net.party(parties.net.reader.deployment.min_stake), 0)]
+    job.close_round(cursor=0, roster=roster)
+    parties.net.advance_time(600)
+    job.close_round(cursor=1, roster=roster)
+    server.client(verifier).put_status(job.id, Status(role="verifier", account=verifier.account, state="working"))
+
+    view = get_json(server, f"jobs/{job.read().number}")
+    assert view["seconds_left"] > view["seconds_to_deadline"]
+    assert "deadline" in view["deadline_warning"]
 
 
 def test_the_log_the_status_and_the_page_give_one_hourly_pay(

@@ -532,6 +532,7 @@ def test_an_open_run_is_shown_from_its_funding_to_its_model(market: Market, brow
         holders[worker.chain.market.claim_slot(job_id, slot, worker.account)] = worker
     play_rounds(market, job_id, verifier, holders, spec=spec, rounds=13)
     browser.run("waitForText", "Time left")
+    browser.run("assertNoText", "reaches its deadline")
     open_run("A base model for Swahili", "Most open models barely read Swahili. This one learns it first.", 70, 45, 30)
     open_run("Tiny Proofs 1B", "A small model of mathematical text, for research on reasoning.", 35, 20)
     for worker, outcome in zip(workers, (Outcome.PASSED, Outcome.PASSED, Outcome.FAILED), strict=False):

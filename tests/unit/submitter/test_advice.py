@@ -8,8 +8,9 @@ from unittest.mock import Mock
 import pytest
 
 from sentinel_market.protocol.costs.rates import planned_step_seconds
+from sentinel_market.protocol.history import Pace
 from sentinel_market.protocol.waits import Wait
-from sentinel_market.submitter.progress import JobProgress, read_progress
+from sentinel_market.submitter.progress import JobProgress, add_pace, read_progress
 from sentinel_market.train.output.record import RunSources
 from tests.unit.protocol.support import make_spec
 from tests.unit.worker.support import CONTACT_SECONDS, accepted_job, verifier_status
@@ -62,3 +63,12 @@ def test_a_round_without_a_loss_does_not_show_the_previous_one(recorded_steps: i
 
 def test_the_progress_says_what_a_validation_loss_covers() -> None:
     assert read(Wait()).validation_coverage == f"{make_spec().training.eval_sequences} of 400 sequences"
+
+
+@pytest.mark.parametrize(("seconds_left", "num_warnings"), [(None, 0), (100, 0), (101, 1)])
+def test_a_job_that_is_too_slow_for_its_deadline_gets_a_warning(seconds_left: int | None, num_warnings: int) -> None:
+    job = accepted_job([0])
+    job = replace(job, closes_at=job.time + 100)
+    progress = add_pace(JobProgress(steps=10), job, Pace(seconds_left=seconds_left))
+    assert progress.seconds_left == seconds_left
+    assert sum("deadline" in note for note in progress.notes) == num_warnings

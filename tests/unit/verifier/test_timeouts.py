@@ -21,6 +21,7 @@ from testbed.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob
 from tests.unit.verifier.pay import hold_replays, refill_slot, train_rounds
 from tests.unit.worker.support import accepted_job, worker_status
 from verifier.rounds.drops import find_droppable
+from verifier.rounds.merge import merge_updates
 from verifier.rounds.timeouts import Deadline, WorkerClocks, find_deadline
 
 pytestmark = pytest.mark.usefixtures("toy_model")
@@ -136,6 +137,23 @@ def test_the_status_of_a_verifier_names_the_awaited_worker(start_job: StartJob) 
     status, _ = job.storage.statuses[job.party.key.address]
     assert status.state == "working"
     assert status.awaited == (Awaited(worker=FIRST, seconds=20, seconds_left=200),)
+
+
+def test_no_worker_is_named_as_awaited_during_a_merge(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
+    job = start_job(replicas=2, local_steps=2, rounds=replace(ROUNDS, seconds=10))
+    awaited = []
+
+    def merge_slowly(*args: Any, **kwargs: Any) -> Any:
+        job.verifier.presence.renew()  # Its thread goes on while the verifier merges.
+        status, _ = job.storage.statuses[job.party.key.address]
+        awaited.append(status.awaited)
+        return merge_updates(*args, **kwargs)
+
+    monkeypatch.setattr("verifier.rounds.round.merge_updates", merge_slowly)
+    job.train(replica=0)  # The other worker is awaited until the deadline, and may deliver during the merge.
+    job.wait_for_record()
+
+    assert awaited == [()]
 
 
 @pytest.mark.slow

@@ -35,7 +35,7 @@ from sentinel_market.protocol.messages import RoundMessage
 from sentinel_market.protocol.pool import Pool
 from sentinel_market.protocol.status import Status
 from sentinel_market.protocol.verdict import Verdict
-from sentinel_market.protocol.waits import Wait
+from sentinel_market.protocol.waits import Wait, warn_of_deadline
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.text import format_count
 from sentinel_market.verification.ledger import AuditTally
@@ -123,6 +123,7 @@ class JobDetailView:
         money_left: The money in escrow, with the held and the frozen pay. If `is_refunded`, the sum of the refunds.
         skip_reasons: Why workers leave slots vacant while the job trains, or "".
         seconds_left: The remaining time, at the pace of `tokens_per_second`. The submitter's terminal shows it too.
+        deadline_warning: A sentence if `seconds_left` passes the deadline, or "".
         settings: Pairs of a title and a value, like `terms`.
         grid: The slots, with a row for each replica and a column for each stage.
         strikes: The strikes at the newest record of each worker that has any, by its `id`.
@@ -160,6 +161,7 @@ class JobDetailView:
     ended_at: int | None
     seconds_to_deadline: int
     seconds_left: int | None
+    deadline_warning: str
     money_left: str
     is_refunded: bool
     settings: list[tuple[str, str]]
@@ -298,6 +300,7 @@ def build_job_view(
         ended_at=job.ends_at if job.has_ended else None,
         seconds_to_deadline=max(0, job.closes_at - job.time),
         seconds_left=seconds_left,
+        deadline_warning=warn_of_deadline(job, seconds_left),
         money_left=show_amount(job.refund if job.refunded else in_escrow),
         is_refunded=job.refunded,
         settings=[] if spec is None else list_training_settings(spec),
