@@ -10,9 +10,9 @@ from typing import Final
 from sentinel_market.protocol.market import Lease, LeaseId
 from sentinel_market.protocol.rounds import count_steps_by_lease
 from sentinel_market.submitter.history import JobHistory
-from sentinel_market.submitter.records import describe_updates
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.files import write_atomically
+from sentinel_market.verification.unaudited import describe_updates
 
 _STYLE: Final = """
 body { font: 15px/1.5 system-ui, sans-serif; color: #1c2330; background: #fff; max-width: 60rem; margin: 2rem auto;

@@ -45,11 +45,12 @@ from sentinel_market.submitter.doubts import (
     list_tainted_predecessors,
     list_trusted_records,
 )
-from sentinel_market.submitter.records import RecordedRound, UnauditedSteps, find_unaudited, read_recorded_metrics
+from sentinel_market.submitter.records import RecordedRound, read_recorded_metrics
 from sentinel_market.utils.errors import ChainUnavailableError, CoordinatorUnavailableError, MalformedError
 from sentinel_market.verification.cases import Case, collect_cases
 from sentinel_market.verification.ledger import AuditLedger, AuditTally, count_due_records
 from sentinel_market.verification.proofs import open_proof
+from sentinel_market.verification.unaudited import UnauditedSteps
 
 _MAX_READING_SECONDS: Final = 600
 _MAX_READS: Final = 3
@@ -366,13 +367,8 @@ class JobHistory:
         for lease_id, lease in self.leases.items():
             if lease_id in self._findings or lease.slashed:
                 failed[lease_id] = lease.worker
-        proven = [update.message for proof, update in self.proofs if proof.signature]
-        audited = {(update.worker, (update.replica, update.cursor)) for update in proven}
-        for round_ in self.rounds:  # An update that is not in the model cannot harm it.
-            for replica in round_.plan.replicas:
-                if replica.replica in self.list_left_out(round_):
-                    audited.update((worker, (replica.replica, replica.cursor)) for worker in replica.members)
-        return find_unaudited(self.rounds[:record], audited, failed)
+        left_out = {round_.number: self.list_left_out(round_) for round_ in self.rounds}
+        return self.ledger.find_unaudited(failed, left_out, num_records=record)
 
     def drop_reason(self, worker: LeaseId) -> str | None:
         """Return the reason for dropping a lease: "" if no message has it, and None if the lease was not dropped."""

@@ -11,10 +11,11 @@ from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import Finding
 from sentinel_market.protocol.rounds import number_step
 from sentinel_market.submitter.history import JobHistory
-from sentinel_market.submitter.records import RecordedRound, describe_updates
+from sentinel_market.submitter.records import RecordedRound
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.text import format_count, short_address
 from sentinel_market.verification.events import describe_case, describe_event, describe_finding
+from sentinel_market.verification.unaudited import describe_updates
 
 _PARTY: Final = re.compile(r"(?P<role>[Ww]orker |[Vv]erifier )?(?P<account>0x\w{40})\b")
 _FATES: Final = {

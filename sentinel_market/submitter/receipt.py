@@ -19,13 +19,14 @@ from sentinel_market.protocol.pool import MAX_JOBS
 from sentinel_market.protocol.rounds import count_steps_by_lease, plan_round
 from sentinel_market.protocol.verdict import Verdict, is_trusted, judge_run
 from sentinel_market.submitter.doubts import describe_job_doubts
-from sentinel_market.submitter.records import RecordedRound, UnauditedSteps
+from sentinel_market.submitter.records import RecordedRound
 from sentinel_market.submitter.statement import Statement
 from sentinel_market.train.output.record import parse_result_file
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import format_count
 from sentinel_market.verification.ledger import AuditLedger, AuditTally
 from sentinel_market.verification.proofs import open_proof
+from sentinel_market.verification.unaudited import UnauditedSteps
 
 RECEIPT_FILE: Final = "receipt.json"
 _OLDEST_VERSION: Final = 35

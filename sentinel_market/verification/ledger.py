@@ -11,8 +11,8 @@ signature.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -21,6 +21,7 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import NO_UPDATE, Job, LeaseId, RoundRecord
 from sentinel_market.protocol.messages import AuditMessage, Signed, UpdateMessage
 from sentinel_market.utils.text import format_count
+from sentinel_market.verification.unaudited import StepId, UnauditedSteps
 
 _UpdateId = tuple[LeaseId, str]
 """An update's worker and digest."""
@@ -62,6 +63,14 @@ class _Duty(NamedTuple):
     is_due: bool
 
 
+class _Recorded(NamedTuple):
+    """An update of a worker, with the number of its record."""
+
+    record: int
+    step: StepId
+    digest: str
+
+
 class AuditLedger:
     """Matches a job's proofs with its records. A proof may arrive before its record, and more than once."""
 
@@ -70,6 +79,8 @@ class AuditLedger:
         self._num_records = 0
         self._work: list[tuple[int, _UpdateId]] = []  # Each recorded update, after the number of its record.
         self._steps: dict[_UpdateId, int] = {}  # The steps of each recorded update.
+        self._recorded: defaultdict[LeaseId, list[_Recorded]] = defaultdict(list)
+        self._next_steps: dict[LeaseId, StepId] = {}  # The update that each worker on the newest roster owes.
         self._proven: set[_UpdateId] = set()
         self._exempt: set[_UpdateId] = set()
 
@@ -80,6 +91,14 @@ class AuditLedger:
             if work.newest_update != NO_UPDATE:  # Otherwise there is nothing to prove.
                 self._work.append((self._num_records, (work.worker, work.newest_update)))
                 self._steps[work.worker, work.newest_update] = work.steps
+            if work.worker in self._next_steps:
+                step = self._next_steps[work.worker]
+                self._recorded[work.worker].append(_Recorded(self._num_records, step, work.newest_update))
+        stages = self._spec.parallelism.stages
+        self._next_steps = {}
+        for replica, cursor in enumerate(record.cursors):
+            members = record.roster[replica * stages : (replica + 1) * stages]
+            self._next_steps |= dict.fromkeys(members, (replica, cursor))
 
     def add_proof(self, proof: AuditMessage, update: Signed[UpdateMessage]) -> None:
         """Add a proof of the job's verifier. `update` is from `open_proof`, and must be signed by its lease's key."""
@@ -99,6 +118,29 @@ class AuditLedger:
     def count_replayed_steps(self) -> int:
         """Return the recorded steps that have a proof. In a pipeline, every stage counts each step."""
         return sum(steps for update, steps in self._steps.items() if update in self._proven)
+
+    def find_unaudited(
+        self, failed: Mapping[LeaseId, str], left_out: Mapping[int, Collection[int]], *, num_records: int
+    ) -> list[UnauditedSteps]:
+        """Return the merged updates without a proof of some workers, the earliest first. Any thread may call this.
+
+        Args:
+            failed: The account of each lease that has failed an audit.
+            left_out: By the number of a record, the replicas whose updates are not in the model.
+            num_records: Later records are ignored.
+        """
+        found = []
+        for worker, account in failed.items():
+            updates = []
+            for update in self._recorded.get(worker, ()):
+                replica, _ = update.step
+                is_merged = update.record <= num_records and replica not in left_out.get(update.record, ())
+                if is_merged and not self.is_proven(worker, update.digest):
+                    updates.append(update)
+            if updates:
+                steps = tuple(update.step for update in updates)
+                found.append(UnauditedSteps(worker=worker, account=account, steps=steps, record=updates[0].record - 1))
+        return sorted(found, key=lambda unaudited: (unaudited.record, unaudited.steps[0], unaudited.worker))
 
     def tally(self, passes: Mapping[str, int], accounts: Mapping[LeaseId, str], *, due_records: int) -> AuditTally:
         """Return the verifier's audits. A proof precedes its settlement, so read the chain before the proofs.

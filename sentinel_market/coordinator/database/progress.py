@@ -103,6 +103,12 @@ class ProgressRepository(Repository):
                 findings[finding] = findings.get(finding) or report
         return dict(islice(findings.items(), limit))
 
+    def get_left_out(self, job_id: str, record: str) -> tuple[int, ...]:
+        """Return the replicas that the merge has left out of the record with this digest."""
+        notes = select(ROUND_NOTES.c.position).filter_by(job=job_id, record=record)
+        sizes = _select_sizes(job_id).where(MESSAGES.c.position.in_(notes)).order_by(MESSAGES.c.position).limit(1)
+        return next((message.left_out for message in self._read_rounds(job_id, sizes).values()), ())
+
     def list_case_messages(self, job_id: str, limit: int) -> list[Signed[Message]]:
         """Return the first reports and rulings of a job."""
         messages = []

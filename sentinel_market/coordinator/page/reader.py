@@ -126,7 +126,7 @@ class ViewReader:
             record=record,
             wait=self._explain_wait(job, spec),
             verdict=verdict,
-            doubts=self._describe_doubts(job, spec, validation),
+            doubts=self._describe_doubts(job, spec, validation) + self._describe_unaudited(job, spec, accusations),
             left_out_steps=self._history.count_left_out_steps(job.id),
             best_steps=self._find_best_steps(job, verdict, validation),
             late_pay=self._explain_late_pay(job),
@@ -272,6 +272,15 @@ class ViewReader:
             trusted_steps += spec.start.steps
         left_out_steps = self._history.count_left_out_steps(job.id)
         return describe_doubts(job.payroll, left_out_steps=left_out_steps, trusted_steps=trusted_steps)
+
+    def _describe_unaudited(self, job: Job, spec: JobSpec | None, accusations: Sequence[Accusation]) -> list[str]:
+        """Return the warnings that the submitter's commands give about a cheat's merged steps without an audit."""
+        audits = self._audits.jobs.get(job.number)
+        if spec is None or audits is None or audits.tally is None:
+            return []
+        failed = {entry.accused: entry.worker for entry in accusations if entry.finding or entry.status == "slashed"}
+        unaudited = audits.ledger.find_unaudited(failed, audits.left_out, num_records=job.rounds)
+        return [steps.describe_risk(spec) for steps in unaudited]
 
     def _find_best_steps(self, job: Job, verdict: Verdict, points: Sequence[ValidationPoint]) -> int | None:
         best = find_best(points)

@@ -13,7 +13,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from sentinel_market.coordinator.database.database import Database
@@ -46,6 +46,7 @@ class JobAudits:
     Attributes:
         verifier: The account of the job's verifier.
         newest_round: The last round in the ledger.
+        left_out: The replicas that the merge has left out, by the number of their record, which counts from 1.
         feed_position: The ledger has the proofs up to this position of the feed.
         tally: It is None until the stored proofs have been read.
         replayed_steps: The result of `count_replayed_steps`, which is counted with the tally.
@@ -56,6 +57,7 @@ class JobAudits:
     verifier: str
     ledger: AuditLedger
     newest_round: Round | None = None
+    left_out: dict[int, tuple[int, ...]] = field(default_factory=dict)
     feed_position: int = 0
     tally: AuditTally | None = None
     replayed_steps: int | None = None
@@ -130,6 +132,9 @@ class AuditService:
             del self.jobs[job.number]
             return
         for entry in reversed(rounds):
+            left_out = self._database.progress.get_left_out(job.id, entry.digest)
+            if left_out:
+                audits.left_out[entry.number + 1] = left_out
             audits.ledger.add_record(entry)
             audits.newest_round = entry
 

@@ -34,6 +34,7 @@ from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import short_address
 from sentinel_market.verification.proofs import make_proof
+from sentinel_market.verification.unaudited import UnauditedSteps
 from testbed.coordinator import RunningCoordinator, index_all_blocks
 from testbed.jobs_on_chain import close_round, slash
 from testbed.localnet import Party
@@ -234,6 +235,16 @@ def test_the_job_opens_on_the_cheat_and_says_when_it_lied_and_what_that_cost(
     assert view["inspected"]["account"] == slashed.cheat.account
     assert curve["points"] == [[2, 1.0, None, None], [3, 1.0, None, None], [4, 9.1, 0.5, 1.2]]
     assert curve["flagged"] == [[4, 9.1, 0.5, 1.2]]
+
+
+def test_the_page_warns_like_the_commands_of_the_unaudited_steps_of_a_worker_that_has_failed(
+    slashed: SlashedJob,
+) -> None:
+    path = f"jobs/{slashed.number}"
+    wait_until(lambda: get_json(slashed.server, path)["tally"] is not None)
+    # Both workers have a finding, but only the cheat's update has a proof.
+    steps = UnauditedSteps(worker=LeaseId(0, 1), account=slashed.honest.account, steps=((0, 0),), record=2)
+    assert get_json(slashed.server, path)["doubts"] == [steps.describe(slashed.number, slashed.job.spec)]
 
 
 def test_a_visitor_gets_the_metrics_of_only_the_worker_that_it_names(slashed: SlashedJob) -> None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from sentinel_market.protocol.rounds import plan_round
-from sentinel_market.submitter.records import RecordedRound, describe_updates, find_unaudited, read_recorded_metrics
+from sentinel_market.submitter.records import RecordedRound, read_recorded_metrics
+from sentinel_market.verification.unaudited import describe_updates
 from tests.unit.protocol.support import JOB, first_leases, make_record, make_spec
 
 _SPEC = make_spec(stages=2, replicas=3)
@@ -34,7 +35,6 @@ def test_a_replica_has_one_update_in_a_round() -> None:
 
     assert read_recorded_metrics(round_, {replica.run: {1: {"loss": 1.0}}}) == {7: {"loss": 1.0}}
     assert read_recorded_metrics(round_, {replica.run: {0: {"grad_norm": 1.0}}}) == {}
-    assert find_unaudited([round_], {(roster[0], (0, 4))}, {roster[0]: "0x" + "1" * 40}) == []
 
 
 def test_updates_are_numbered_in_the_order_of_their_first_batches() -> None:

@@ -111,6 +111,19 @@ def test_a_proof_counts_once_and_only_for_its_own_update() -> None:
     assert not books.ledger.is_recorded(sign_update(20))
 
 
+def test_a_cheats_update_is_unaudited_unless_it_is_proven_or_left_out() -> None:
+    books = Books()
+    books.ledger.add_record(make_record((WORKER,), (0,)))
+    for _ in range(4):
+        books.pay(10)
+    books.prove(0)
+
+    (unaudited,) = books.ledger.find_unaudited({WORKER: WORKER_KEY.address}, {4: (0,)}, num_records=5)
+    assert (unaudited.steps, unaudited.record) == (((0, 10), (0, 30)), 2)
+    assert books.ledger.find_unaudited({WORKER: WORKER_KEY.address}, {}, num_records=2) == []
+    assert books.ledger.find_unaudited({}, {}, num_records=5) == []
+
+
 def test_with_all_an_update_without_a_gradient_is_exempt() -> None:
     books = Books(audit="all")
     books.pay(3, audit_key=None)
