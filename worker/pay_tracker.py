@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
+from contextlib import suppress
 from statistics import median_low
 from typing import Final, NamedTuple
 
@@ -20,7 +21,7 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Lease, LeaseId
 from sentinel_market.protocol.rounds import max_stall_seconds, max_unrecorded_seconds, max_unrecorded_steps
 from sentinel_market.utils.amounts import show_amount
-from sentinel_market.utils.errors import ChainUnavailableError, JobUnavailableError
+from sentinel_market.utils.errors import ChainUnavailableError, JobUnavailableError, TransactionRejectedError
 from sentinel_market.utils.text import format_count
 
 log = logging.getLogger(__name__)
@@ -71,6 +72,8 @@ class PayTracker:
         self._pipeline: tuple[LeaseId, ...] = ()  # The workers of its replica at the last `update`.
         self._step_seconds: deque[float] = deque(maxlen=_NUM_TIMED_UPDATES)
         self._next_log_time = self._clock.now() + _LOG_SECONDS
+        self._hourly_pay: int | None = None
+        self._hourly_pay_rounds = -1  # The job's records when the hourly pay was last read.
         self._unrecorded: dict[str, _Update] = {}  # By `ReplicaPlan.run`.
         self._decided_steps = 0
         self._decided_seconds = 0.0
@@ -166,16 +169,16 @@ class PayTracker:
 
     def log_pay(self, snapshot: JobSnapshot) -> None:
         """Log the pay, and once a record has paid a step, the hourly pay that `status` and the web page show too."""
-        try:
-            hourly = read_hourly_pay(self._chain, snapshot.job, self._worker)
-        except ChainUnavailableError:  # A line of the log must not interrupt the work.
-            hourly = None
+        if self._hourly_pay_rounds != snapshot.job.rounds:  # A slow node may delay the work only once for a record.
+            self._hourly_pay_rounds = snapshot.job.rounds
+            with suppress(ChainUnavailableError, TransactionRejectedError):
+                self._hourly_pay = read_hourly_pay(self._chain, snapshot.job, self._worker)
         log.info(
             "Job %d: %s recorded and %s pending.%s",
             snapshot.job.number,
             show_amount(self._price * self._paid_steps),
             show_amount(self._price * self._num_unrecorded),
-            "" if hourly is None else f" The records have paid {show_amount(hourly)} an hour.",
+            "" if self._hourly_pay is None else f" The records have paid {show_amount(self._hourly_pay)} an hour.",
         )
 
     def _require_min_pay(self) -> None:

@@ -19,8 +19,8 @@ if TYPE_CHECKING:  # These are slow to import.
     from sentinel_market.network.fleet import Funding
     from sentinel_market.network.keys import Identity
 
-_GAS_PER_FEES: Final = 100
-"""A worker gets over this many times as much gas as the transfers to that worker cost."""
+_FEE_PERCENT: Final = 1
+"""The transfers to a worker cost less than this share of the gas that the worker gets."""
 
 
 @command("fleet", example="sentinel fleet https://market.example:8700#DIGEST --workers 50 --stake 2")
@@ -36,7 +36,11 @@ _GAS_PER_FEES: Final = 100
     show_default=True,
     help="Identity that pays, which is created if needed. The workers are NAME-1, NAME-2 and so on.",
 )
-@click.option("--recipient", metavar="ADDRESS", help="Address that gets all withdrawals. Default: the one that pays.")
+@click.option(
+    "--recipient",
+    metavar="ADDRESS",
+    help="Address that gets all withdrawals. Default: that of the last run, or the one that pays.",
+)
 @yes_option
 def fleet(
     context: CommandContext, line: str, *, workers: int, stake: str | None, key: str, recipient: str | None, yes: bool
@@ -58,18 +62,20 @@ def fleet(
     with connect_coordinator(chain) as coordinator:
         coordinator.require_large_uploads()
     payer = ensure_identity(context, key)
-    recipient = context.resolve_account(recipient or key)
+    accounts = {worker: chain.vault.get_account(worker.account) for worker in _make_workers(context, payer, workers)}
+    earlier_recipients = (account.recipient for account in accounts.values() if account.recipient)
+    recipient = context.resolve_account(recipient or next(earlier_recipients, key))
 
     fundings = {}
-    for worker in _make_workers(context, payer, workers):
-        if chain.vault.get_account(worker.account).banned:
-            context.print_note(f"{worker.name} is banned, so it gets nothing.")
+    for worker, account in accounts.items():
+        if account.banned or account.unbonding:  # A machine's host can unbond the stake too.
+            context.print_note(f"{worker.name} is {'banned' if account.banned else 'unbonding'}, so it gets nothing.")
         else:
             fundings[worker] = plan_funding(chain, worker, wanted_stake)
     require_can_receive(chain, recipient, keystore=context.keystore)
     money = sum(funding.money for funding in fundings.values())
     gas = sum(sum(funding.gas.values()) for funding in fundings.values())
-    fees = gas // _GAS_PER_FEES
+    fees = gas * _FEE_PERCENT // 100
     try:
         require_funds(chain, payer, money=money, gas=gas + fees, needs_hot_key=False)
     except ConfigError as error:
@@ -82,7 +88,7 @@ def fleet(
     files = _prepare_workers(context, payer, fundings, recipient=recipient)
     context.print_result(
         [vars(worker) | {"file": file} for worker, file in files.items()],
-        "Give each machine a different one of the files, and run `sentinel join` there.\n"
+        "Give each machine a different one of the files. There, run `set -a; . FILE`, and then `sentinel join`.\n"
         f"The fleet's money is lost with this home. {describe_backup(context)}",
     )
 

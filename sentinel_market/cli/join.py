@@ -97,7 +97,7 @@ def _join_fleet(
         raise ConfigError(
             "--as verifier, --key, --stake and --service do not work with SENTINEL_HOT_KEY; unset it, or leave them out"
         )
-    del flags["yes"]
+    del flags["yes"]  # Nothing is asked.
 
     from sentinel_market.network.keys.hot_key import HotKey
 

@@ -56,6 +56,7 @@ def fund_worker(payer: ChainClient, worker: ChainClient, funding: Funding, *, ho
     Args:
         payer: A client that sends with the cold key of the account that pays.
         worker: A client that sends with the worker's cold key.
+        hot_key: The address of the worker's hot key.
     """
     if funding.money:
         payer.token.transfer(worker.address, funding.money, once=False)
@@ -67,5 +68,5 @@ def fund_worker(payer: ChainClient, worker: ChainClient, funding: Funding, *, ho
 
 
 def write_environment_file(path: Path, hot_key: HotKey) -> None:
-    """Write a worker's hot key for Docker's `--env-file` or a shell's `source`. Only its owner can read the file."""
+    """Write a worker's hot key in the format of Docker's `--env-file`. Only its owner can read the file."""
     write_atomically(path, f"SENTINEL_HOT_KEY={hot_key.export()}\n")

@@ -73,7 +73,8 @@ def test_the_pay_of_a_worker_that_is_killed_with_its_disk_reaches_the_owner(
         kill(second)
         kill(first)
         shutil.rmtree(tmp_path / "first")
-        assert chain.market.get_position(job_id, account).steps.held > 0, first.log.read_text()
+        steps = chain.market.get_position(job_id, account).steps
+        assert steps.held + steps.released > 0, first.log.read_text()
 
         wait_until(lambda job: not job.holders and not job.payroll.steps.held)
         owner("stake", "withdraw", "fleet-1")

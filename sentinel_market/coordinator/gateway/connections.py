@@ -245,13 +245,16 @@ class Listener:
                 accepted.close()
                 return None
         if is_full:
-            largest_group = max(self._by_address.values(), key=len)
-            self._abort(largest_group[0], "connections")
+            self._abort(self._by_address[max(self._by_address, key=self._measure_load)][0], "connections")
         connection = _Connection(accepted, client, time.monotonic() + self._settings.header_seconds, reason)
         self._connections.add(connection)
         self._metrics.connections.inc()
         self._by_address.setdefault(client.ip, []).append(connection)
         return connection
+
+    def _measure_load(self, ip: str) -> float:
+        """Return an address's connections, scaled as its limit is, so that strangers cannot evict a fleet first."""
+        return len(self._by_address[ip]) / self._shares.get_scale(ip, now=time.monotonic())
 
     def _check_limits(self, client: ClientAddress) -> str | None:
         """Count a new connection. Return the name of the limit that it exceeds, or None."""

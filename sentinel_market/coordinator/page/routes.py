@@ -44,6 +44,7 @@ class Page:
         self.market_cache = ViewCache(max_age)
         self.run_cache = ViewCache(max_age)
         self.job_cache = ViewCache(max_age)
+        self.worker_cache = ViewCache(max_age)
         self.account_cache = ViewCache(max_age)
         self.case_cache = ViewCache(max_age)
 
@@ -128,7 +129,8 @@ async def list_jobs(page: _PageDep, number: _PageNumber = 1) -> Response:
 async def get_job(number: _JobNumber, page: _PageDep, worker: _WorkerId = None) -> Response:
     """Return a job's progress, throughput, audits, workers and events, with the metrics of one worker."""
     lease = None if worker is None else LeaseId(*map(int, worker.split("-")))
-    return await page.job_cache.get_response((number, lease), partial(page.reader.read_job, number, lease))
+    cache = page.job_cache if lease is None else page.worker_cache
+    return await cache.get_response((number, lease), partial(page.reader.read_job, number, lease))
 
 
 @router.get("/api/accounts/{address}", response_model=AccountView, responses=errors(422))

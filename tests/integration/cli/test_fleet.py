@@ -79,6 +79,27 @@ def test_a_machine_works_for_a_staked_account_with_nothing_but_its_hot_key(
     assert "sentinel fleet" in machine("join", owner.line, code=2, SENTINEL_HOT_KEY=unregistered).output
 
 
+def test_a_second_run_keeps_the_recipient_and_stakes_no_unbonding_account(owner: Owner) -> None:
+    recipient = new_key().address
+    owner.make_fleet("--recipient", recipient, "--yes")
+    owner.command("stake", "unbond", "fleet-1", 10)
+    assert "fleet-1 is unbonding" in owner.make_fleet("--workers", 3, "--yes")
+    accounts = [owner.net.reader.vault.get_account(owner.keystore.get(f"fleet-{n}").account) for n in (1, 2, 3)]
+    assert [account.recipient for account in accounts] == [recipient] * 3
+    assert [account.stake for account in accounts] == [0, 10 * UNIT, 10 * UNIT]
+
+
+@pytest.mark.soak
+def test_a_rotated_key_gets_a_new_file(owner: Owner) -> None:
+    owner.make_fleet("--yes")
+    returned = owner.read_hot_key("fleet-1")
+    owner.command("key", "rotate", "fleet-1")
+    owner.make_fleet("--yes")
+    hot_key = HotKey.parse(owner.read_hot_key("fleet-1"))
+    assert hot_key.export() != returned
+    assert owner.net.reader.vault.get_account(hot_key.account).hot_key == owner.keystore.get("fleet-1").hot
+
+
 @pytest.mark.soak
 def test_a_fleet_that_is_declined_or_too_expensive_moves_no_money(owner: Owner) -> None:
     owner.make_fleet(answer="n\n")

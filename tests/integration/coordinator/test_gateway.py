@@ -249,6 +249,20 @@ def test_only_a_staked_account_makes_room_for_more_connections(
         assert 1 + sum(is_served(connect(server, source=source)) for _ in range(11)) == num_served
 
 
+def test_a_full_coordinator_evicts_a_stranger_before_an_address_with_stake(
+    parties: Parties, start_server: StartServer, connect: Callable[..., socket.socket]
+) -> None:
+    server = start_server(gateway=GatewaySettings(exempt_loopback=False, max_connections=11, header_seconds=600))
+    token = server.headers(parties.workers[0])["Authorization"].encode()
+    request = b"DELETE /listings/worker HTTP/1.1\r\nHost: x\r\nAuthorization: %s\r\n\r\n" % token
+    staked = [connect(server, source=2) for _ in range(5)]
+    assert connect(server, request, source=2).recv(65536)[9:12] == b"204"
+    strangers = [connect(server, source=3) for _ in range(5)]
+    assert is_served(connect(server, source=4))
+    assert not is_served(strangers[0])
+    assert all(is_served(sock) for sock in staked)
+
+
 def test_a_refused_connection_is_told_the_reason(
     parties: Parties, start_server: StartServer, tls: GatewaySettings, connect: Callable[..., socket.socket]
 ) -> None:
