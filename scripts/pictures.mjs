@@ -23,6 +23,9 @@ try {
   await page.goto(`${url}/#/job/1`);
   await page.getByText("Finished").first().waitFor();
   await saveDownTo(card("Loss"), "page-job.png");
+  const [top, bottom] = [await card("Pipeline").boundingBox(), await card("Worker").boundingBox()];
+  const clip = { x: 0, y: top.y - MARGIN, width: WIDTH, height: bottom.y + bottom.height - top.y + 2 * MARGIN };
+  await page.screenshot({ path: "page-pipeline.png", clip });
 
   await page.getByRole("link", { name: "Case " }).first().click();
   await page.mouse.move(0, 0); // A chart shows the values under the pointer.

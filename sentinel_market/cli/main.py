@@ -101,7 +101,7 @@ class LazyGroup(click.Group):
 @click.group("sentinel", cls=LazyGroup, sections=SECTIONS)
 @click.version_option(VERSION_TEXT, prog_name="sentinel")
 def cli() -> None:
-    """Train language models on untrusted GPUs, with audits that replay training steps bit for bit."""
+    """Train language models in pipelines of untrusted GPUs, with the EMA check and bit-for-bit replays."""
 
 
 def main() -> NoReturn:
