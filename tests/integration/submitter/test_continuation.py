@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from sentinel_market.coordinator.services import retention
 from sentinel_market.engine.config.manifest import with_manifest
 from sentinel_market.engine.models.layout import get_parameter_specs
 from sentinel_market.engine.steps.checkpoint import Checkpoint
@@ -26,6 +27,12 @@ from tests.integration.submitter.test_client import Submitter
 from tests.integration.submitter.test_client import sam as sam  # noqa: PLC0414
 
 pytestmark = pytest.mark.chain
+
+
+@pytest.fixture(autouse=True)
+def keep_old_checkpoints(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the coordinator deletes a superseded checkpoint at any moment, which would race with these tests."""
+    monkeypatch.setattr(retention, "_prune_history", AsyncMock())
 
 
 class FirstJob:
