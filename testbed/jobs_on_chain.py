@@ -19,7 +19,7 @@ from sentinel_market.protocol.market import (
     Work,
 )
 from sentinel_market.protocol.settlement import Outcome, Settlement
-from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.following.history import JobHistory
 from testbed.localnet import Party, TestNetwork
 
 

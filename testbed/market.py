@@ -23,8 +23,8 @@ from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.network.transport.client import CoordinatorClient
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
 from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.protocol.market import Job, RoundRecord, Terms

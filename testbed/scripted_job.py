@@ -40,12 +40,12 @@ from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.values.codecs.gradients import quantize_gradient
 from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.engine.values.tensors import NonFiniteError
-from sentinel_market.node.catch_up import CheckpointSource
-from sentinel_market.node.evidence import pull_evidence
+from sentinel_market.node.job.catch_up import CheckpointSource
+from sentinel_market.node.job.presence import Presence, send_status
+from sentinel_market.node.job.session import JobSession
+from sentinel_market.node.job.snapshot import JobSnapshot, poll_job
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.presence import Presence, send_status
-from sentinel_market.node.session import JobSession
-from sentinel_market.node.snapshot import JobSnapshot, poll_job
+from sentinel_market.node.process.evidence import pull_evidence
 from sentinel_market.protocol.job import JobSpec, PortableSection, RoundsSection, VerificationSection
 from sentinel_market.protocol.market import LeaseId, RoundRecord, Terms
 from sentinel_market.protocol.messages import (

@@ -22,9 +22,9 @@ from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.logs import LogReader
 from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.keys.keystore import Keystore
-from sentinel_market.node.job_process import JobProcess
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.rank import PORTABLE_KEY
+from sentinel_market.node.process.job_process import JobProcess
+from sentinel_market.node.process.rank import PORTABLE_KEY
 from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.utils.errors import FatalError
 from testbed.network import PASSWORD, LabNetwork
@@ -42,7 +42,7 @@ _POLL_SECONDS: Final = 5
 
 class _InProcess(JobProcess):
     def call(self, function: Callable[..., T], *args: Any, num_passes: int = 1) -> list[T]:
-        """Call the stage's method that a function of `node.rank` stands for."""
+        """Call the stage's method that a function of `node.process.rank` stands for."""
         if function.__name__ == "run_microbatches":
             args = args[:-1]  # A CPU keeps no layers.
         with _COMPUTING:
@@ -85,7 +85,7 @@ def _share_one_core(stack: ExitStack) -> None:
     share(reader, "decode_result", lambda function, data: (function.fn_name, bytes(data)))
     share(LogReader, "_decode_log", lambda _, __, log: (bytes(log["transactionHash"]), log["logIndex"]))
     share(RoundRecord, "digest", lambda record: record)
-    for interval in ("availability._POLL_SECONDS", "session.RETRY_SECONDS"):
+    for interval in ("machine.availability._POLL_SECONDS", "job.session.RETRY_SECONDS"):
         stack.enter_context(mock.patch(f"sentinel_market.node.{interval}", _POLL_SECONDS))
     stack.callback(sys.setswitchinterval, sys.getswitchinterval())
     sys.setswitchinterval(0.5)  # Otherwise each thread that waits for the GIL wakes every 5 ms.
@@ -118,7 +118,7 @@ def run_threads(network: LabNetwork) -> Iterator[StartThreads]:
             thread.start()
 
     with ExitStack() as stack:
-        for module in ("worker.service", "verifier.jobs.acceptance", "sentinel_market.node.job_process"):
+        for module in ("worker.service", "verifier.jobs.acceptance", "sentinel_market.node.process.job_process"):
             stack.enter_context(mock.patch(f"{module}.JobProcess", _InProcess))
         _share_one_core(stack)
         try:

@@ -7,9 +7,9 @@ from concurrent.futures import Executor
 from dataclasses import dataclass
 
 from sentinel_market.engine.corpus.sequences import Corpus
-from sentinel_market.node.job_process import JobProcess, RemoteStage
-from sentinel_market.node.presence import Presence
-from sentinel_market.node.session import JobSession
+from sentinel_market.node.job.presence import Presence
+from sentinel_market.node.job.session import JobSession
+from sentinel_market.node.process.job_process import JobProcess, RemoteStage
 from verifier.device import ReplayDevice
 
 

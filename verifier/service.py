@@ -13,11 +13,11 @@ from contextlib import closing, suppress
 from dataclasses import replace
 
 from sentinel_market.network.retry import WarningLog
-from sentinel_market.node.availability import Availability
-from sentinel_market.node.discovery import ListingHeartbeat
-from sentinel_market.node.maintenance import collect_money, remove_old_files
+from sentinel_market.node.machine.availability import Availability
+from sentinel_market.node.machine.discovery import ListingHeartbeat
+from sentinel_market.node.machine.maintenance import collect_money, remove_old_files
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.waits import describe_admission_wait, describe_removal
 from sentinel_market.utils.errors import FatalError, RecoverableError, TransactionRejectedError
 from sentinel_market.utils.text import short_address

@@ -30,8 +30,8 @@ from sentinel_market.engine.conformance.self_test import (
 )
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.estimates.speed import choose_timed_model, measure_portable_flops
-from sentinel_market.node.job_process import native_class
-from sentinel_market.node.measurement import measure_devices
+from sentinel_market.node.process.job_process import native_class
+from sentinel_market.node.process.measurement import measure_devices
 from sentinel_market.utils.errors import DeviceError, SentinelError
 from sentinel_market.utils.isolation import START_SECONDS, ChildProcess, call_all, run_isolated
 from sentinel_market.utils.version import __version__

@@ -5,9 +5,9 @@ from __future__ import annotations
 import logging
 from collections import Counter
 
-from sentinel_market.node.feed import Feed
+from sentinel_market.node.job.feed import Feed
+from sentinel_market.node.job.snapshot import read_signing_keys
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.snapshot import read_signing_keys
 from sentinel_market.protocol.causes import SENTENCES, Cause, Trigger
 from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.messages import (

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from sentinel_market.network.chain.vault import Account
-from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.protocol.costs.storage import checkpoint_bytes, round_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Machine

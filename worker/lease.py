@@ -14,11 +14,11 @@ from typing import Final
 
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.network.stalls import BlockClock, StallWatch
-from sentinel_market.node.availability import Availability
 from sentinel_market.node.background_loop import BackgroundLoop
+from sentinel_market.node.job.presence import Presence
+from sentinel_market.node.job.snapshot import JobSnapshot
+from sentinel_market.node.machine.availability import Availability
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.presence import Presence
-from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.causes import SENTENCES, Cause
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Lease

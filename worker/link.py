@@ -37,7 +37,7 @@ from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.network.transport.client import RequestRefusedError
-from sentinel_market.node.session import RETRY_SECONDS, JobSession
+from sentinel_market.node.job.session import RETRY_SECONDS, JobSession
 from sentinel_market.protocol.market import Lease
 from sentinel_market.protocol.messages import BoundaryDigests, LocalStepMessage, StopMessage
 from sentinel_market.protocol.relay import TensorKey, join_digests, max_tensor_bytes

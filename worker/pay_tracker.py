@@ -14,8 +14,8 @@ from statistics import median_low
 from typing import Final, NamedTuple
 
 from sentinel_market.network.pay import read_hourly_pay
+from sentinel_market.node.job.snapshot import JobSnapshot
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.costs.rates import hourly_price
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Lease, LeaseId

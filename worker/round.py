@@ -30,11 +30,11 @@ from sentinel_market.engine.values.batches import LocalSteps
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.estimates.lengths import require_true_lengths
 from sentinel_market.network.retry import WarningLog
-from sentinel_market.node.job_process import require_working_devices
-from sentinel_market.node.outbox import read_blob
-from sentinel_market.node.policy import JobPolicy
-from sentinel_market.node.session import JobSession
-from sentinel_market.node.snapshot import JobSnapshot
+from sentinel_market.node.job.outbox import read_blob
+from sentinel_market.node.job.session import JobSession
+from sentinel_market.node.job.snapshot import JobSnapshot
+from sentinel_market.node.machine.policy import JobPolicy
+from sentinel_market.node.process.job_process import require_working_devices
 from sentinel_market.protocol.messages import (
     ClaimDigests,
     DivergedMessage,

@@ -15,10 +15,10 @@ from typing import Final
 
 from sentinel_market.network.pay import read_pay
 from sentinel_market.network.retry import SkippedJobs
-from sentinel_market.node.discovery import OpenJobsPoller
+from sentinel_market.node.job.presence import send_status
+from sentinel_market.node.machine.discovery import OpenJobsPoller
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.policy import JobPolicy
-from sentinel_market.node.presence import send_status
 from sentinel_market.protocol.costs.rates import planned_hourly_pay
 from sentinel_market.protocol.job import JobSpec, require_current_version
 from sentinel_market.protocol.market import Job

@@ -16,16 +16,16 @@ from typing import Final
 
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.network.retry import WarningLog
-from sentinel_market.node.availability import Availability
-from sentinel_market.node.discovery import ListingHeartbeat, OpenJobsPoller
-from sentinel_market.node.feed import Feed
-from sentinel_market.node.job_process import JobProcess, require_working_devices
-from sentinel_market.node.kept_states import STATES_FOLDER, KeptStates
-from sentinel_market.node.maintenance import collect_money, remove_old_files
+from sentinel_market.node.job.feed import Feed
+from sentinel_market.node.job.kept_states import STATES_FOLDER, KeptStates
+from sentinel_market.node.job.presence import Presence
+from sentinel_market.node.job.session import FLUSH_SECONDS, JobSession, require_job_file
+from sentinel_market.node.machine.availability import Availability
+from sentinel_market.node.machine.discovery import ListingHeartbeat, OpenJobsPoller
+from sentinel_market.node.machine.maintenance import collect_money, remove_old_files
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.policy import JobPolicy
-from sentinel_market.node.presence import Presence
-from sentinel_market.node.session import FLUSH_SECONDS, JobSession, require_job_file
+from sentinel_market.node.process.job_process import JobProcess, require_working_devices
 from sentinel_market.protocol.costs.storage import worker_disk_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Lease

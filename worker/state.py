@@ -9,10 +9,10 @@ from contextlib import suppress
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.stage import StageLayout
 from sentinel_market.network.transport.client import RequestRefusedError
-from sentinel_market.node.catch_up import CachedState, CheckpointSource
-from sentinel_market.node.kept_states import KeptStates
+from sentinel_market.node.job.catch_up import CachedState, CheckpointSource
+from sentinel_market.node.job.kept_states import KeptStates
+from sentinel_market.node.job.session import JobSession
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.session import JobSession
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.utils.errors import CoordinatorUnavailableError, SpecError, TransactionRejectedError

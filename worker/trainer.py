@@ -14,8 +14,8 @@ from sentinel_market.engine.values.batches import Batch, Microbatch, count_targe
 from sentinel_market.engine.values.codecs.boundaries import get_codec
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.node.clock import Clock
-from sentinel_market.node.job_process import RemoteStage
-from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.machine.policy import JobPolicy
+from sentinel_market.node.process.job_process import RemoteStage
 from sentinel_market.protocol.costs.rates import hourly_price
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.laggards import max_step_seconds

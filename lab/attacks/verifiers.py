@@ -7,7 +7,7 @@ from typing import Any
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.payloads import decode_gradient, max_update_bytes
 from sentinel_market.engine.values.codecs.gradients import digest_block_sums
-from sentinel_market.node.session import JobSession
+from sentinel_market.node.job.session import JobSession
 from sentinel_market.verification.proofs import derive_audit_key
 from verifier.audits.replica import Replayer, SignedReplica
 from verifier.court.faults import FailedAudit

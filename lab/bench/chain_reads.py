@@ -15,7 +15,7 @@ from unittest.mock import patch
 from lab.harness.tables import print_table
 from sentinel_market.network.chain import rpc
 from sentinel_market.network.chain.client import ChainClient
-from sentinel_market.node.snapshot import JobSnapshot, poll_job
+from sentinel_market.node.job.snapshot import JobSnapshot, poll_job
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId, Work
 from testbed.jobs_on_chain import close_round, post_job

@@ -9,7 +9,7 @@ from typing import Final
 
 from sentinel_market.estimates.memory import choose_memory_plan
 from sentinel_market.estimates.sizes import stored_base_bytes
-from sentinel_market.node.memory import memory_plans
+from sentinel_market.node.machine.memory import memory_plans
 from sentinel_market.protocol.costs.storage import verifier_disk_bytes, worker_disk_bytes
 from sentinel_market.protocol.pay_waits import pay_wait_seconds
 from sentinel_market.submitter.quoting.job_time import verifier_seconds

@@ -33,7 +33,7 @@ from sentinel_market.engine.config.spec import ModelSection, StartSection
 from sentinel_market.engine.models.base_model import resolve_model
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.node.kept_states import STATES_FOLDER
+from sentinel_market.node.job.kept_states import STATES_FOLDER
 from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.market import Job
 from sentinel_market.utils.blobs import digest_blob

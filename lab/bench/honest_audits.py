@@ -28,7 +28,7 @@ from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.values.precision import DTYPES
-from sentinel_market.node.job_process import JobProcess, native_class
+from sentinel_market.node.process.job_process import JobProcess, native_class
 from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.utils.memory import free_memory
 from sentinel_market.verification.replay import ReplicaClaim, replay_replica

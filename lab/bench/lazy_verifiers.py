@@ -28,11 +28,11 @@ from lab.attacks.verifiers import GuessesSecrets, NoReplays
 from lab.harness.tables import print_table
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.node.catch_up import CheckpointSource
+from sentinel_market.node.job.catch_up import CheckpointSource
 from sentinel_market.node.participant import Participant
 from sentinel_market.protocol.messages import Signed, sign_message
-from sentinel_market.submitter.history import JobHistory
-from sentinel_market.submitter.incidents import describe_incidents
+from sentinel_market.submitter.following.history import JobHistory
+from sentinel_market.submitter.following.incidents import describe_incidents
 from testbed.localnet import Party, run_localnet
 from testbed.market import Market, run_market
 from testbed.models import load_test_model, write_model
@@ -161,7 +161,7 @@ def main() -> None:
     parser.add_argument("--job", choices=JOBS, action="append", help="Run only this kind of job.")
     kinds = parser.parse_args().job or JOBS
     torch.set_num_threads(1)
-    logging.getLogger("sentinel_market.node.outbox").disabled = True  # It logs each guess that is refused.
+    logging.getLogger("sentinel_market.node.job.outbox").disabled = True  # It logs each guess that is refused.
     with (
         tempfile.TemporaryDirectory() as folder,
         run_localnet(Path(folder)) as localnet,

@@ -42,11 +42,11 @@ from sentinel_market.engine.steps.payloads import encode_update
 from sentinel_market.engine.steps.round import compute_update
 from sentinel_market.engine.values.arrays import make_vector
 from sentinel_market.estimates.memory import PROGRAM_BYTES, MemoryPlan, vector_sizes
-from sentinel_market.node import rank
-from sentinel_market.node.job_process import JobProcess
-from sentinel_market.node.memory import list_memory_plans
+from sentinel_market.node.machine.memory import list_memory_plans
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.node.participant import open_participant
-from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.process import rank
+from sentinel_market.node.process.job_process import JobProcess
 from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.protocol.settlement import PERIODS_PER_SLOT

@@ -38,7 +38,7 @@ from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.estimates import memory
 from sentinel_market.estimates.placement import make_stage
 from sentinel_market.estimates.step_time import COPY_SPEED
-from sentinel_market.node.memory import list_memory_plans, memory_plans
+from sentinel_market.node.machine.memory import list_memory_plans, memory_plans
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.submitter.quoting.job_time import JobWorkload
 from testbed.job_requests import CONFIGS

@@ -18,8 +18,8 @@ from torch import Tensor
 
 from sentinel_market.engine.compute.device import Devices
 from sentinel_market.engine.config.training import TrainingConfig
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.node.participant import open_participant
-from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.verification.replay import replay_replica

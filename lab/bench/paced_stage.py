@@ -25,8 +25,8 @@ from sentinel_market.engine.steps.pipeline import boundary_shape, planned_in_fli
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.values.batches import Batch, Microbatch
 from sentinel_market.engine.values.gradient import MicrobatchOutput
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.node.participant import open_participant
-from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.verification import qualifying

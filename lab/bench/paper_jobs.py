@@ -26,8 +26,8 @@ from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.inputs import train_batch, validation_batch
 from sentinel_market.engine.steps.step import evaluate
-from sentinel_market.node.job_process import native_class
 from sentinel_market.node.participant import Participant
+from sentinel_market.node.process.job_process import native_class
 from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.market import LeaseId, RoundRecord
 from sentinel_market.protocol.messages import RoundMessage, Signed, ValidationLossMessage, sign_message

@@ -22,7 +22,7 @@ from sentinel_market.engine.models.base_model import resolve_model
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.network.transport.client import CoordinatorClient
-from sentinel_market.node.job_process import native_class
+from sentinel_market.node.process.job_process import native_class
 from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
 from sentinel_market.protocol.market import Job, Terms
 from sentinel_market.utils.mapped import Blob

@@ -9,7 +9,7 @@ from html import escape
 from typing import Any, Final, NamedTuple
 
 from sentinel_market.protocol.messages import EmaHistory
-from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.following.history import JobHistory
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.verification.ema_curves import get_metric_title
 

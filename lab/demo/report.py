@@ -9,7 +9,7 @@ from typing import Final
 
 from sentinel_market.protocol.market import Lease, LeaseId
 from sentinel_market.protocol.rounds import count_steps_by_lease
-from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.following.history import JobHistory
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.files import write_atomically
 from sentinel_market.verification.unaudited import describe_updates

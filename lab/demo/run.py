@@ -32,10 +32,10 @@ from lab.demo.summary import Summary, TaskScore, find_failures, get_party_names,
 from sentinel_market.cli.common import CommandContext
 from sentinel_market.cli.output import format_fields, format_table
 from sentinel_market.cli.tuning import choose_model, open_terminal
-from sentinel_market.node.evidence import pull_evidence
+from sentinel_market.node.process.evidence import pull_evidence
 from sentinel_market.submitter import Client, JobHandle, JobProgress
-from sentinel_market.submitter.history import JobHistory
-from sentinel_market.submitter.incidents import describe_incidents
+from sentinel_market.submitter.following.history import JobHistory
+from sentinel_market.submitter.following.incidents import describe_incidents
 from sentinel_market.submitter.quoting.quote import Quote
 from sentinel_market.train.evaluation.task_metrics import AnswerComparison, choose_shown, evaluate_result
 from sentinel_market.train.terminal import ProgressPrinter, Terminal

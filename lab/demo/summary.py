@@ -9,7 +9,7 @@ from pydantic import BaseModel, PlainSerializer
 from lab.demo.plan import JUDGE, VERIFIER, WORKERS, WorkerPlan
 from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.verdict import VerdictState
-from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.following.history import JobHistory
 from testbed.network import SUBMITTER, LabNetwork
 
 Amount = Annotated[int, PlainSerializer(str, when_used="json")]

@@ -60,7 +60,7 @@ def list_cases(context: CommandContext, name: str, number: int | None) -> None:
 def pull(context: CommandContext, name: str, number: int, case_id: str, folder: Path) -> None:
     """Download the evidence of a case into a new folder. NAME must be the network's owner or an admitted verifier."""
     from sentinel_market.network.transport.progress import show_transfer
-    from sentinel_market.node.evidence import pull_evidence
+    from sentinel_market.node.process.evidence import pull_evidence
 
     if folder.exists() and any(folder.iterdir()):
         raise ConfigError(f"{folder} is not empty; name a new folder")
@@ -81,7 +81,7 @@ def replay(context: CommandContext, folder: Path, device: str) -> int:
     Exits with code 0 if the evidence proves a violation, and 6 if it does not.
     """
     from sentinel_market.engine.compute.device import Devices
-    from sentinel_market.node.evidence import judge_folder
+    from sentinel_market.node.process.evidence import judge_folder
     from sentinel_market.verification.evidence_folder import read_case_file
 
     entry = read_case_file(folder)
@@ -118,7 +118,7 @@ def _connect(context: CommandContext, name: str) -> CoordinatorClient:
 def read_cases(chain: ChainClient, coordinator: CoordinatorClient, job: Job) -> list[Case]:
     """Return a job's cases, from the reports and rulings in its feed and the slashes on the chain."""
     from sentinel_market.protocol.messages import CASES_TOPIC
-    from sentinel_market.submitter.history import read_pages
+    from sentinel_market.submitter.following.history import read_pages
     from sentinel_market.verification.cases import collect_cases
 
     messages = []

@@ -33,19 +33,19 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.verdict import Verdict, describe_false_updates, judge_job, judge_run
 from sentinel_market.protocol.waits import find_progress_time, is_stalled
-from sentinel_market.submitter.backing import close_if_stalled
-from sentinel_market.submitter.books import describe_pool, describe_refund, read_books
-from sentinel_market.submitter.doubts import (
+from sentinel_market.submitter.following.books import describe_pool, describe_refund, read_books
+from sentinel_market.submitter.following.doubts import (
     describe_job_doubts,
     describe_tainted_predecessor,
     list_tainted_predecessors,
     list_trusted_records,
 )
+from sentinel_market.submitter.pools.backing import close_if_stalled
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError, RecoverableError, SentinelError, SpecError
 
 if TYPE_CHECKING:
-    from sentinel_market.submitter.history import JobHistory
+    from sentinel_market.submitter.following.history import JobHistory
 
 _job_number = click.argument("number", metavar="JOB", type=click.IntRange(1))
 _key = click.option(
@@ -233,9 +233,9 @@ def pull(
     job = get_job(context.reader, number)  # A wrong number is reported before the slow import and the password.
     from sentinel_market.cli.posting import unlocked_client
     from sentinel_market.cli.tuning import open_terminal, result_json
-    from sentinel_market.submitter.pull import describe_optimizer_state
-    from sentinel_market.submitter.receipt import read_receipt
-    from sentinel_market.submitter.store import JobStore
+    from sentinel_market.submitter.posting.store import JobStore
+    from sentinel_market.submitter.results.pull import describe_optimizer_state
+    from sentinel_market.submitter.results.receipt import read_receipt
     from sentinel_market.train.tune import TuneResult
 
     folder = folder or JobStore(context.settings.data_dir).read_folder(job.id)

@@ -239,7 +239,7 @@ def _ask_consent(
 ) -> bool:
     """Show the terms, and return whether the user accepts them now or has done so before."""
     from sentinel_market.cli.membership.consent import describe_terms, describe_traffic, read_consents
-    from sentinel_market.node.measurement import describe_machine
+    from sentinel_market.node.process.measurement import describe_machine
 
     account = context.reader.vault.get_account(context.resolve_account(consent.name))
     stake = account.stake + consent.added_stake

@@ -190,7 +190,7 @@ def approve(
 
     It sends nothing, and prints the organizer's command with your signature.
     """
-    from sentinel_market.submitter import approval
+    from sentinel_market.submitter.pools import approval
 
     chain = context.reader
     pool = chain.pools.get_pool(number)

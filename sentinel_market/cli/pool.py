@@ -13,8 +13,8 @@ from sentinel_market.network.chain.submitter import get_job
 from sentinel_market.network.funds import require_funds
 from sentinel_market.network.identity import choose_submitter, require_submitter
 from sentinel_market.protocol.pool import Pool, describe_architecture
-from sentinel_market.submitter.backing import review_pool
-from sentinel_market.submitter.books import describe_pool, find_current_job
+from sentinel_market.submitter.following.books import describe_pool, find_current_job
+from sentinel_market.submitter.pools.backing import review_pool
 from sentinel_market.utils.amounts import brief_amount, show_amount
 
 _pool_number = click.argument("number", metavar="POOL", type=click.IntRange(1))

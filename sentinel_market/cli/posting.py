@@ -16,11 +16,11 @@ from sentinel_market.engine.config.fields import get_options
 from sentinel_market.network.chain.submitter import get_job
 from sentinel_market.network.identity import choose_submitter
 from sentinel_market.submitter.client import Client
-from sentinel_market.submitter.cost import Cost
 from sentinel_market.submitter.options import Options
+from sentinel_market.submitter.pools.successor import OTHER_MONEY
+from sentinel_market.submitter.posting.store import JobStore
 from sentinel_market.submitter.quoting.quote import EarlierJob, Quote
-from sentinel_market.submitter.store import JobStore
-from sentinel_market.submitter.successor import OTHER_MONEY
+from sentinel_market.submitter.results.cost import Cost
 from sentinel_market.submitter.tune import post_and_follow, train_on_network
 from sentinel_market.train.output.folder import find_numbering_base, find_unused_folder, require_empty_folder
 from sentinel_market.train.output.record import read_record

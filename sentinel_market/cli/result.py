@@ -1,4 +1,4 @@
-"""`sentinel generate`, `evaluate` and `model`, whose logic is in `train` and in `submitter.verify`."""
+"""`sentinel generate`, `evaluate` and `model`, whose logic is in `train` and in `submitter.results.verify`."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ evaluate.params += [
 @click.option("--chain", is_flag=True, help="Fail unless the current network confirms the job and its records.")
 def verify(context: CommandContext, folder: Path, *, chain: bool) -> int:
     """Verify a trained model against its run.json and the chain, and report any modified files."""
-    from sentinel_market.submitter.verify import verify_result
+    from sentinel_market.submitter.results.verify import verify_result
 
     try:
         reader = context.reader

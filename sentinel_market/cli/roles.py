@@ -120,7 +120,7 @@ def load_libraries(context: CommandContext) -> None:
     # Children that share the imports get a copy of this process's memory, so it must hold no password and no key.
     settings = context.settings
     if settings.password.value is None and settings.hot_key is None and not settings.rpc:
-        share_imports_with_launcher("sentinel_market.node.measurement")
+        share_imports_with_launcher("sentinel_market.node.process.measurement")
 
 
 def start_patiently(context: CommandContext, name: str, start: Callable[[], None]) -> None:
@@ -135,7 +135,7 @@ def start_patiently(context: CommandContext, name: str, start: Callable[[], None
 def check_devices(context: CommandContext, devices: Devices) -> None:
     """Raise ConfigError if a GPU cannot train, and say so if its kind is untested."""
     if not is_cpu(devices.name):
-        from sentinel_market.node.job_process import native_class
+        from sentinel_market.node.process.job_process import native_class
 
         native_class(devices)
         warning = describe_untested(devices.name)

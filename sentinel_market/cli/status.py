@@ -13,7 +13,7 @@ import click
 
 from sentinel_market.cli.common import CommandContext, command
 from sentinel_market.cli.output import format_fields
-from sentinel_market.node.hours import local_time
+from sentinel_market.node.machine.hours import local_time
 from sentinel_market.utils.amounts import brief_amount, show_amount
 from sentinel_market.utils.text import short_address
 

@@ -110,7 +110,7 @@ class PortableSection:
 @with_config(STRICT)
 @dataclass(frozen=True, kw_only=True, slots=True)
 class TokenizerSection:
-    """The digest and the size in bytes of a `submitter.tokenizer.SharedTokenizer`. Training does not read it."""
+    """The digest and the size in bytes of the submitter's `SharedTokenizer`, which training does not read."""
 
     digest: Digest
     size: Annotated[int, Field(ge=1, le=MAX_TOKENIZER_BYTES)]

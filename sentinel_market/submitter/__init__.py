@@ -1,13 +1,11 @@
 """The submitter, who pays a network to train. `sentinel_market.tune(network=...)` makes these calls in order:
 
 1. `Client.quote` plans and prices a job with its `Options`, and returns a `Quote` (package `quoting`).
-2. `Client.post` pays for it, uploads its data (`transfers`), waits for its acceptance, and returns a `JobHandle`.
-3. `JobHandle.follow` yields its `JobProgress` (`progress`), which it reads from the job's `history`.
-4. `JobHandle.result` downloads the model (`pull`, `download`), and adds a `receipt` that `verify` checks.
-   `doubts` says which false updates the model has.
+2. `Client.post` pays for the job, uploads its data, waits for its acceptance, and returns a `JobHandle` (`posting`).
+3. `JobHandle.follow` yields the job's `JobProgress` (`following`).
+4. `JobHandle.result` downloads the model, and adds a receipt that anybody can check (`results`).
 
-With the option `crowdfund`, `Client.open_pool` comes before `post`. It returns a `PoolHandle`, with which backers pay
-(`backing`, `tokenizer`), and with which the organizer continues an interrupted run (`successor`, `approval`).
+With the option `crowdfund`, `Client.open_pool` comes before `post`, and returns a `PoolHandle` (`pools`).
 A client and its handles share one `connection`.
 
 The classes below are imported on first use, because commands that only read a job need no torch.
@@ -17,16 +15,16 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from sentinel_market.submitter.backing import PoolReview
-    from sentinel_market.submitter.books import Books
     from sentinel_market.submitter.client import Client
-    from sentinel_market.submitter.cost import Cost
+    from sentinel_market.submitter.following.books import Books
+    from sentinel_market.submitter.following.progress import JobProgress
     from sentinel_market.submitter.job_handle import JobHandle, JobRefusedError, NoSuccessError
     from sentinel_market.submitter.options import Options
-    from sentinel_market.submitter.pool_handle import PoolHandle
-    from sentinel_market.submitter.progress import JobProgress
+    from sentinel_market.submitter.pools.backing import PoolReview
+    from sentinel_market.submitter.pools.pool_handle import PoolHandle
+    from sentinel_market.submitter.pools.successor import SuccessorPlan
     from sentinel_market.submitter.quoting.quote import EarlierJob, Quote
-    from sentinel_market.submitter.successor import SuccessorPlan
+    from sentinel_market.submitter.results.cost import Cost
 
 __all__ = [
     "Books",
@@ -45,19 +43,19 @@ __all__ = [
 ]
 
 _MODULES = {
-    "Books": "books",
+    "Books": "following.books",
     "Client": "client",
-    "Cost": "cost",
+    "Cost": "results.cost",
     "EarlierJob": "quoting.quote",
     "JobHandle": "job_handle",
-    "JobProgress": "progress",
+    "JobProgress": "following.progress",
     "JobRefusedError": "job_handle",
     "NoSuccessError": "job_handle",
     "Options": "options",
-    "PoolHandle": "pool_handle",
-    "PoolReview": "backing",
+    "PoolHandle": "pools.pool_handle",
+    "PoolReview": "pools.backing",
     "Quote": "quoting.quote",
-    "SuccessorPlan": "successor",
+    "SuccessorPlan": "pools.successor",
 }
 
 

@@ -25,19 +25,19 @@ from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.pool import Pool
-from sentinel_market.submitter import transfers
-from sentinel_market.submitter.books import describe_refund
 from sentinel_market.submitter.connection import Connection
+from sentinel_market.submitter.following.books import describe_refund
 from sentinel_market.submitter.job_handle import UNKNOWN_TEMPLATE, JobHandle, upload_job
 from sentinel_market.submitter.options import Options
-from sentinel_market.submitter.pool_handle import PoolHandle
-from sentinel_market.submitter.pull import add_optimizer_state, make_lost_state_error
+from sentinel_market.submitter.pools.pool_handle import PoolHandle
+from sentinel_market.submitter.posting import transfers
 from sentinel_market.submitter.quoting.opening import require_lasting_checkpoint
 from sentinel_market.submitter.quoting.pricing import terms_to_post
 from sentinel_market.submitter.quoting.quote import EarlierJob, Quote, make_quote, quote_continuation
 from sentinel_market.submitter.quoting.request import MarketState
 from sentinel_market.submitter.quoting.verifiers import order_by_load
-from sentinel_market.submitter.receipt import Receipt, read_receipt
+from sentinel_market.submitter.results.pull import add_optimizer_state, make_lost_state_error
+from sentinel_market.submitter.results.receipt import Receipt, read_receipt
 from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.keywords import require_model_name
 from sentinel_market.train.output.blobs import has_optimizer_state

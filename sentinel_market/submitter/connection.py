@@ -16,8 +16,8 @@ from sentinel_market.network.manifest import network_in_use
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.signing import SigningKey
-from sentinel_market.submitter.books import describe_refund
-from sentinel_market.submitter.store import JobStore
+from sentinel_market.submitter.following.books import describe_refund
+from sentinel_market.submitter.posting.store import JobStore
 from sentinel_market.utils.settings import Settings
 
 log = logging.getLogger(__name__)

@@ -20,13 +20,10 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.status import SeenStatus
 from sentinel_market.protocol.verdict import judge_job
-from sentinel_market.submitter import transfers
-from sentinel_market.submitter.books import describe_pool
 from sentinel_market.submitter.connection import Connection
-from sentinel_market.submitter.cost import Cost, read_cost
-from sentinel_market.submitter.download import download_checkpoint
-from sentinel_market.submitter.history import JobHistory
-from sentinel_market.submitter.progress import (
+from sentinel_market.submitter.following.books import describe_pool
+from sentinel_market.submitter.following.history import JobHistory
+from sentinel_market.submitter.following.progress import (
     JobProgress,
     PaceReader,
     add_pace,
@@ -38,9 +35,12 @@ from sentinel_market.submitter.progress import (
     is_verifier_absent,
     read_progress,
 )
-from sentinel_market.submitter.pull import pull_result
+from sentinel_market.submitter.posting import transfers
+from sentinel_market.submitter.posting.tokenizer import fetch_sources
 from sentinel_market.submitter.quoting.quote import EarlierJob
-from sentinel_market.submitter.tokenizer import fetch_sources
+from sentinel_market.submitter.results.cost import Cost, read_cost
+from sentinel_market.submitter.results.download import download_checkpoint
+from sentinel_market.submitter.results.pull import pull_result
 from sentinel_market.train.output.curve import CurvePoint, read_curves
 from sentinel_market.train.output.record import RunRecord, RunSources
 from sentinel_market.train.output.run_warnings import bound_warnings

@@ -15,14 +15,14 @@ from sentinel_market.network.join import join_network
 from sentinel_market.network.keys import Keystore
 from sentinel_market.network.retry import retry_outages
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.submitter.books import describe_pool
 from sentinel_market.submitter.client import Client
-from sentinel_market.submitter.cost import Cost
+from sentinel_market.submitter.following.books import describe_pool
 from sentinel_market.submitter.job_handle import JobHandle, JobRefusedError, NoSuccessError
 from sentinel_market.submitter.options import Options
-from sentinel_market.submitter.pool_handle import PoolHandle
-from sentinel_market.submitter.pull import describe_optimizer_state
+from sentinel_market.submitter.pools.pool_handle import PoolHandle
 from sentinel_market.submitter.quoting.quote import Quote
+from sentinel_market.submitter.results.cost import Cost
+from sentinel_market.submitter.results.pull import describe_optimizer_state
 from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.evaluation.trackers import CurveReporter
 from sentinel_market.train.keywords import keyword_errors

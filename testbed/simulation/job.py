@@ -13,9 +13,9 @@ from torch import Tensor
 
 from sentinel_market.engine.corpus.sequences import Corpus, Sequences
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.node.catch_up import CachedState, CheckpointSource
+from sentinel_market.node.job.catch_up import CachedState, CheckpointSource
+from sentinel_market.node.job.snapshot import JobSnapshot, poll_job
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.snapshot import JobSnapshot, poll_job
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import Job, LeaseId, Terms
 from sentinel_market.protocol.messages import QualifyingStepMessage, UpdateMessage, WorkerMessage, sign_message

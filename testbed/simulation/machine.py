@@ -10,8 +10,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from sentinel_market.node.presence import send_status
-from sentinel_market.node.session import find_periods_file
+from sentinel_market.node.job.presence import send_status
+from sentinel_market.node.job.session import find_periods_file
 from sentinel_market.protocol.market import LeaseId, RoundRecord
 from sentinel_market.protocol.messages import (
     Envelope,

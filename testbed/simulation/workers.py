@@ -6,7 +6,7 @@ from collections import Counter
 from contextlib import suppress
 from typing import Final
 
-from sentinel_market.node.snapshot import JobSnapshot
+from sentinel_market.node.job.snapshot import JobSnapshot
 from sentinel_market.protocol.market import Job, Lease, LeaseId
 from sentinel_market.protocol.messages import UpdateMessage
 from sentinel_market.protocol.rounds import ReplicaPlan

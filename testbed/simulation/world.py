@@ -12,8 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, cast
 
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.protocol.signing import derive_key
 from sentinel_market.utils.blobs import digest_blob

@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from sentinel_market.submitter import Client
-from sentinel_market.submitter.download import download_checkpoint
+from sentinel_market.submitter.results.download import download_checkpoint
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.output.weights import ADAPTER_FILE, read_tensors, trained_tensors
 from testbed.models import write_model, write_peft_adapter

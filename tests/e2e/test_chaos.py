@@ -23,9 +23,9 @@ from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.signing import to_checksum_address
-from sentinel_market.submitter.history import JobHistory
-from sentinel_market.submitter.receipt import read_receipt
-from sentinel_market.submitter.verify import verify_result
+from sentinel_market.submitter.following.history import JobHistory
+from sentinel_market.submitter.results.receipt import read_receipt
+from sentinel_market.submitter.results.verify import verify_result
 from sentinel_market.train.output.record import read_record
 from sentinel_market.utils.errors import RecoverableError
 from testbed.localnet import UNIT

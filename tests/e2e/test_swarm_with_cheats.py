@@ -13,8 +13,8 @@ import pytest
 from lab.bench.paper_jobs import Setup, list_replacements, load_corpus, train_clean
 from lab.bench.programs import post_job
 from sentinel_market.engine.compute.classes import class_settings
-from sentinel_market.node.feed import Feed
-from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.job.feed import Feed
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import ReportMessage, ValidationLossMessage
 from testbed.machines import MACHINES

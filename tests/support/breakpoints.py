@@ -15,8 +15,8 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from lab.bench.paced import serve_paced
-from sentinel_market.node import rank
-from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.machine.policy import JobPolicy
+from sentinel_market.node.process import rank
 from sentinel_market.utils import mapped
 from sentinel_market.utils.isolation import fork_launcher
 from tests.support.streaming import admit_streamed

@@ -12,8 +12,8 @@ from typing import Final
 
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.market import LeaseId, Work
-from sentinel_market.submitter.cost import Cost, read_cost
-from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.following.history import JobHistory
+from sentinel_market.submitter.results.cost import Cost, read_cost
 from testbed.coordinator import RunningCoordinator
 from testbed.jobs_on_chain import make_acceptance, post_job, settle
 from testbed.localnet import UNIT, LocalNet

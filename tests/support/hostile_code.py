@@ -1,6 +1,6 @@
 """What a hostile job could make its child process do. The child imports this module, so it must stay light.
 
-The functions replace those of `node.rank` in the program. They misbehave for the seeds in `FAULTS` and for
+The functions replace those of `node.process.rank` in the program. They misbehave for the seeds in `FAULTS` and for
 `RANDOM_SEED`, and otherwise call the child's own, unpatched function.
 """
 
@@ -18,7 +18,7 @@ import torch
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.engine.values.gradient import MicrobatchOutput
-from sentinel_market.node import rank
+from sentinel_market.node.process import rank
 
 
 def raise_overflow() -> None:

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from sentinel_market.estimates.memory import MemoryPlan
-from sentinel_market.node import rank
-from sentinel_market.node.policy import ModelPolicy
+from sentinel_market.node.machine.policy import ModelPolicy
+from sentinel_market.node.process import rank
 from sentinel_market.protocol.job import JobSpec
 
 

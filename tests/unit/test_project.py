@@ -157,7 +157,8 @@ def test_a_member_needs_no_package_of_an_extra() -> None:
     """Without them, the programs of a member load, and a coordinator says what to install."""
     program = (
         f"import sys; sys.modules.update(dict.fromkeys({list(EXTRAS)}))\n"
-        "import worker.service, verifier.service, sentinel_market.cli.posting, sentinel_market.node.measurement\n"
+        "import worker.service, verifier.service, sentinel_market.cli.posting\n"
+        "import sentinel_market.node.process.measurement\n"
         "from sentinel_market.cli.main import cli\n"
         "for name in cli.list_commands(None): cli.get_command(None, name)\n"
         "cli.main(['run', 'coordinator'])"

@@ -20,8 +20,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 
-from sentinel_market.node.outbox import SEND_ONCE
-from sentinel_market.node.snapshot import JobSnapshot
+from sentinel_market.node.job.outbox import SEND_ONCE
+from sentinel_market.node.job.snapshot import JobSnapshot
 from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.protocol.messages import EmaHistory, Finding, Reason

@@ -12,8 +12,8 @@ import secrets
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import islice
 
-from sentinel_market.node.session import JobSession, find_periods_file
-from sentinel_market.node.snapshot import JobSnapshot
+from sentinel_market.node.job.session import JobSession, find_periods_file
+from sentinel_market.node.job.snapshot import JobSnapshot
 from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.market import NO_UPDATE, Job, LeaseId, RoundRecord
 from sentinel_market.protocol.messages import EmaHistory, Finding, RoundMessage

@@ -10,8 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from sentinel_market.node.outbox import SEND_ONCE
-from sentinel_market.node.session import JobSession
+from sentinel_market.node.job.outbox import SEND_ONCE
+from sentinel_market.node.job.session import JobSession
 from sentinel_market.protocol.messages import AuditMessage, Signed, UpdateMessage
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.utils.errors import MalformedError

@@ -18,8 +18,8 @@ from torch import Tensor
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.values.tensors import list_file_parts, load_tensors
-from sentinel_market.node.outbox import read_blob
-from sentinel_market.node.session import JobSession
+from sentinel_market.node.job.outbox import read_blob
+from sentinel_market.node.job.session import JobSession
 from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.messages import Signed, UpdateMessage, open_envelope
 from sentinel_market.protocol.steps import SignedDigests

@@ -12,7 +12,7 @@ from torch import Tensor
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.round import StepCallback
 from sentinel_market.engine.values.batches import LocalSteps
-from sentinel_market.node.session import JobSession
+from sentinel_market.node.job.session import JobSession
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.messages import Signed, UpdateMessage
 from sentinel_market.protocol.steps import SignedDigests

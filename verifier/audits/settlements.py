@@ -6,7 +6,7 @@ import logging
 from collections.abc import Sequence
 from typing import Final
 
-from sentinel_market.node.feed import Feed
+from sentinel_market.node.job.feed import Feed
 from sentinel_market.node.participant import Participant
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.settlement import Settlement

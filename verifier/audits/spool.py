@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from sentinel_market.node.outbox import read_blob, store_blob
-from sentinel_market.node.session import JobSession
+from sentinel_market.node.job.outbox import read_blob, store_blob
+from sentinel_market.node.job.session import JobSession
 from sentinel_market.protocol.messages import Envelope
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.utils.blobs import JsonModel

@@ -20,8 +20,8 @@ from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.inputs import validation_batch
 from sentinel_market.engine.steps.step import average_losses, compute_batch_losses
 from sentinel_market.engine.values.tensors import NonFiniteError
-from sentinel_market.node.job_process import require_working_devices
-from sentinel_market.node.snapshot import JobSnapshot
+from sentinel_market.node.job.snapshot import JobSnapshot
+from sentinel_market.node.process.job_process import require_working_devices
 from sentinel_market.protocol.causes import DIVERGED_MODEL
 from sentinel_market.protocol.messages import ValidationLossMessage, to_micronats
 from sentinel_market.protocol.rounds import evaluation_part_size

@@ -108,7 +108,7 @@ def _publish(participant: Participant, job_id: str, spec: JobSpec, *, weights: S
 
 
 def _generate(model: ModelSection, weights: Sequence[Tensor], blob: bytes, working_bytes: int) -> tuple[str, ...]:
-    """In a child process, return a completion of each prompt. `blob` is a `submitter.tokenizer.SharedTokenizer`."""
+    """In a child process, return a completion of each prompt. `blob` is the submitter's `SharedTokenizer`."""
     torch.set_num_threads(1)
     torch.manual_seed(0)
     network = InferenceModel(model, weights)

@@ -7,7 +7,7 @@ A round's message carries the small manifest of its checkpoint, and its merged u
 - after the job's end, for the best checkpoint, and for a closed job's last checkpoint (see `evaluation`);
 - in the background, once in `checkpoint_steps` or `checkpoint_rounds`, so that catching up stays short and older blobs
   can be deleted;
-- when the coordinator lacks something that `node.catch_up` needs, and before the verifier leaves an idle job.
+- when the coordinator lacks something that `node.job.catch_up` needs, and before the verifier leaves an idle job.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.network.retry import WarningLog
-from sentinel_market.node.catch_up import BlobMissingError, CheckpointSource
-from sentinel_market.node.outbox import read_blob
-from sentinel_market.node.session import RETRY_SECONDS, JobSession
-from sentinel_market.node.snapshot import JobSnapshot
+from sentinel_market.node.job.catch_up import BlobMissingError, CheckpointSource
+from sentinel_market.node.job.outbox import read_blob
+from sentinel_market.node.job.session import RETRY_SECONDS, JobSession
+from sentinel_market.node.job.snapshot import JobSnapshot
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError, RecoverableError, StoppedError
 from sentinel_market.utils.files import write_atomically

@@ -19,14 +19,14 @@ from itertools import islice
 from typing import Final
 
 from sentinel_market.network.retry import WarningLog
-from sentinel_market.node.evidence import choose_reported_class, judge_folder, pull_evidence
-from sentinel_market.node.job_process import require_working_devices
-from sentinel_market.node.measurement import choose_listed_devices
-from sentinel_market.node.memory import find_judge_shortage
+from sentinel_market.node.job.session import require_job_file
+from sentinel_market.node.job.snapshot import read_signing_keys
+from sentinel_market.node.machine.memory import find_judge_shortage
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.policy import JobPolicy
-from sentinel_market.node.session import require_job_file
-from sentinel_market.node.snapshot import read_signing_keys
+from sentinel_market.node.process.evidence import choose_reported_class, judge_folder, pull_evidence
+from sentinel_market.node.process.job_process import require_working_devices
+from sentinel_market.node.process.measurement import choose_listed_devices
 from sentinel_market.protocol.costs.storage import judge_disk_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import REPLAY_SHARE

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 
-from sentinel_market.node.session import JobSession
+from sentinel_market.node.job.session import JobSession
 from sentinel_market.protocol.market import Lease, LeaseId, Report, pad_address
 from sentinel_market.protocol.messages import EvidenceIndex, Finding, ReportMessage, StepEvidence, to_printable
 from sentinel_market.protocol.rounds import number_step

@@ -21,10 +21,10 @@ from sentinel_market.engine.stages.checks import require_trainable_spec
 from sentinel_market.engine.steps.inputs import read_corpus
 from sentinel_market.estimates.lengths import require_true_lengths
 from sentinel_market.estimates.memory import PROGRAM_BYTES, choose_memory_plan
-from sentinel_market.node import rank
-from sentinel_market.node.job_process import JobProcess, choose_rank_devices
-from sentinel_market.node.judges import CourtState, require_judges
-from sentinel_market.node.policy import JobPolicy, ModelPolicy, may_be_public, require_public_model
+from sentinel_market.node.machine.judges import CourtState, require_judges
+from sentinel_market.node.machine.policy import JobPolicy, ModelPolicy, may_be_public, require_public_model
+from sentinel_market.node.process import rank
+from sentinel_market.node.process.job_process import JobProcess, choose_rank_devices
 from sentinel_market.protocol.costs import fees, rates
 from sentinel_market.protocol.costs.storage import verifier_disk_bytes
 from sentinel_market.protocol.job import JobSpec

@@ -14,8 +14,8 @@ from typing import Final
 
 from sentinel_market.engine.corpus.shards import ShardError
 from sentinel_market.network.retry import WarningLog
-from sentinel_market.node.job_process import require_working_devices
-from sentinel_market.node.snapshot import JobSnapshot
+from sentinel_market.node.job.snapshot import JobSnapshot
+from sentinel_market.node.process.job_process import require_working_devices
 from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.protocol.messages import RoundMessage
 from sentinel_market.protocol.status import Awaited

@@ -24,13 +24,13 @@ from typing import Final, Literal
 
 from sentinel_market.engine.compute.device import Devices
 from sentinel_market.engine.steps.inputs import read_corpus
-from sentinel_market.node.availability import Availability
-from sentinel_market.node.job_process import require_working_devices
+from sentinel_market.node.job.presence import Presence, send_status
+from sentinel_market.node.job.session import JobSession, find_periods_file, require_job_file
+from sentinel_market.node.job.snapshot import poll_job
+from sentinel_market.node.machine.availability import Availability
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.policy import JobPolicy
-from sentinel_market.node.presence import Presence, send_status
-from sentinel_market.node.session import JobSession, find_periods_file, require_job_file
-from sentinel_market.node.snapshot import poll_job
+from sentinel_market.node.process.job_process import require_working_devices
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.status import RENEWALS_PER_CONTACT_PERIOD, State
 from sentinel_market.utils.errors import (

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.values.tensors import NonFiniteError
-from sentinel_market.node.snapshot import JobSnapshot
+from sentinel_market.node.job.snapshot import JobSnapshot
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Lease, LeaseId

@@ -11,8 +11,8 @@ import math
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.payloads import max_update_bytes
 from sentinel_market.network.transport.client import RequestRefusedError
-from sentinel_market.node.outbox import read_blob
-from sentinel_market.node.snapshot import JobSnapshot
+from sentinel_market.node.job.outbox import read_blob
+from sentinel_market.node.job.snapshot import JobSnapshot
 from verifier.checkpoints.manager import CheckpointManager
 from verifier.context import JobContext
 

@@ -24,7 +24,7 @@ from sentinel_market.engine.steps.payloads import load_boundary, save_boundary
 from sentinel_market.engine.steps.pipeline import boundary_shape, find_receiver, list_boundaries
 from sentinel_market.engine.steps.round import compute_pipeline_updates
 from sentinel_market.engine.values.batches import Batch, Microbatch
-from sentinel_market.node.snapshot import JobSnapshot
+from sentinel_market.node.job.snapshot import JobSnapshot
 from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.messages import (
     EmaHistory,

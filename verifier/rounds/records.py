@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from sentinel_market.node.feed import Feed
+from sentinel_market.node.job.feed import Feed
+from sentinel_market.node.job.snapshot import poll_job
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.snapshot import poll_job
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, RoundRecord
 from sentinel_market.protocol.messages import RoundMessage

@@ -9,7 +9,7 @@ from typing import Final
 from lab.demo.open_run.cast import Volunteer
 from lab.demo.open_run.people import People
 from sentinel_market.protocol.market import Lease
-from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.following.history import JobHistory
 
 _STEPS_UNTIL_LEAVING: Final = 300
 

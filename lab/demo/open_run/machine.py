@@ -18,7 +18,7 @@ from lab.demo.open_run.cast import VOLUNTEERS
 from sentinel_market.cli.main import main as run_sentinel
 from sentinel_market.engine.config.spec import ComputeClass
 from sentinel_market.engine.config.training import TrainingConfig
-from sentinel_market.node.job_process import list_classes
+from sentinel_market.node.process.job_process import list_classes
 from worker.service import serve
 from worker.trainer import StageTrainer
 
@@ -52,7 +52,7 @@ def main() -> None:
     signal.signal(signal.SIGUSR2, lambda *_: setattr(Trainer, "is_disturbed", False))
     with (
         mock.patch("worker.service.serve", partial(serve, trainer_class=Trainer)),
-        mock.patch("sentinel_market.node.measurement.list_classes", list_own_classes),
+        mock.patch("sentinel_market.node.process.measurement.list_classes", list_own_classes),
     ):
         run_sentinel()
 

@@ -11,7 +11,7 @@ from lab.demo.open_run.cast import POOL
 from lab.demo.open_run.people import People
 from lab.demo.summary import Amount
 from sentinel_market.network.pay import read_pay
-from sentinel_market.submitter.books import read_books
+from sentinel_market.submitter.following.books import read_books
 from sentinel_market.utils.amounts import exact_amount
 
 

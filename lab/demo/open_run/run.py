@@ -20,7 +20,7 @@ from sentinel_market.cli.common import CommandContext
 from sentinel_market.cli.tuning import open_terminal
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.pool import CONTINUING_SECONDS, Pool
-from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.following.history import JobHistory
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.amounts import format_amount, show_amount
 from sentinel_market.utils.files import write_atomically

@@ -11,7 +11,7 @@ from lab.demo.open_run.money import BackerSummary, Money, read_money
 from lab.demo.open_run.people import People
 from lab.demo.summary import Amount
 from sentinel_market.cli.output import format_table
-from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.following.history import JobHistory
 from sentinel_market.utils.amounts import currency_symbol, parse_amount, show_amount
 
 

@@ -25,7 +25,7 @@ from lab.demo.real_run.summary import CHEAT, SUMMARY_FILE, Event, Summary, read_
 from lab.demo.run import make_run_folder
 from sentinel_market.network.join import parse_join_line
 from sentinel_market.protocol.market import Lease
-from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.following.history import JobHistory
 from sentinel_market.train.terminal import Terminal
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import FatalError, RecoverableError, UserError

@@ -11,8 +11,8 @@ from pydantic import BaseModel
 from lab.demo.open_run.cast import VOLUNTEERS
 from lab.demo.open_run.money import Money
 from lab.demo.summary import Amount
-from sentinel_market.submitter.cost import read_cost
-from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.following.history import JobHistory
+from sentinel_market.submitter.results.cost import read_cost
 
 SUMMARY_FILE: Final = "summary.json"
 CHEAT: Final = next(volunteer.name for volunteer in VOLUNTEERS if volunteer.fate == "cheats")

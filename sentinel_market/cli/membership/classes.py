@@ -10,8 +10,8 @@ from sentinel_market.engine.compute.device import Devices
 from sentinel_market.engine.config.spec import ComputeClass
 from sentinel_market.engine.conformance.self_test import run_self_test
 from sentinel_market.network.manifest import Manifest
-from sentinel_market.node.job_process import native_class
-from sentinel_market.node.measurement import choose_listed_devices, measure_for_listing
+from sentinel_market.node.process.job_process import native_class
+from sentinel_market.node.process.measurement import choose_listed_devices, measure_for_listing
 from sentinel_market.protocol.listing import ListedRole, Listing
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import format_speed

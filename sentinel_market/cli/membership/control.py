@@ -12,7 +12,7 @@ from pydantic import TypeAdapter, ValidationError
 from sentinel_market.cli.membership.consent import read_consents
 from sentinel_market.cli.membership.roles import RoleOptions
 from sentinel_market.network.keys import Keystore
-from sentinel_market.node.hours import local_time
+from sentinel_market.node.machine.hours import local_time
 from sentinel_market.node.pause import PauseSwitch
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import write_atomically

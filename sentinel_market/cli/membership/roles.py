@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from sentinel_market.engine.compute.device import Devices
-from sentinel_market.node.hours import WorkingHours
+from sentinel_market.node.machine.hours import WorkingHours
 from sentinel_market.protocol.listing import MAX_AMOUNT, MAX_PRIVATE_SUBMITTERS, ListedRole, check_name
 from sentinel_market.protocol.waits import describe_admission_wait, describe_removal
 from sentinel_market.utils.amounts import format_amount
@@ -21,8 +21,8 @@ from sentinel_market.utils.startup import end_startup
 
 if TYPE_CHECKING:  # These are slow to import.
     from sentinel_market.network.chain.client import ChainClient
+    from sentinel_market.node.machine.policy import JobPolicy
     from sentinel_market.node.participant import Participant
-    from sentinel_market.node.policy import JobPolicy
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -128,8 +128,8 @@ class RoleOptions:
 
 def measure_job_policy(participant: Participant, options: RoleOptions) -> JobPolicy:
     """Benchmark the machine and its bandwidth, and return its policy for accepting jobs."""
-    from sentinel_market.node.measurement import measure_machine
-    from sentinel_market.node.policy import JobPolicy
+    from sentinel_market.node.machine.policy import JobPolicy
+    from sentinel_market.node.process.measurement import measure_machine
     from sentinel_market.protocol.costs.rates import usual_hourly_price
 
     max_disk_bytes = options.max_disk_gb * 10**9
@@ -166,7 +166,7 @@ def describe_admission(chain: ChainClient, account: str) -> str | None:
 def serve_role(participant: Participant, options: RoleOptions, policy: JobPolicy | None = None) -> None:
     """Serve job after job, until `participant.stopping` is set. Without a policy, the machine is measured first."""
     prefer_role_packages()
-    from sentinel_market.node.background_compiler import BACKGROUND_COMPILER
+    from sentinel_market.node.process.background_compiler import BACKGROUND_COMPILER
     from verifier.service import serve as serve_as_verifier
     from verifier.service import wait_for_admission
     from worker.service import WorkerOptions, serve

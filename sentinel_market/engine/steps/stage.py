@@ -133,7 +133,7 @@ class Stage(StageLayout, ABC):
         """Make room on the device for another stage, between a step's last backward pass and `step_locally`.
 
         Only a pipeline stage that streams its trained layers moves its gradient to the host. A proxy does nothing,
-        because its child process moves the gradients in `node.rank.run_microbatches`.
+        because its child process moves the gradients in `node.process.rank.run_microbatches`.
         """
 
     @abstractmethod

@@ -17,7 +17,7 @@ from sentinel_market.engine.config.spec import TrainSpec, loss_check_rows
 from sentinel_market.estimates.fitting import find_streaming, fit_workload, keeps_most_layers
 from sentinel_market.estimates.memory import keep_layers
 from sentinel_market.estimates.step_time import Workload, count_evaluations, loading_seconds
-from sentinel_market.node.memory import memory_plans
+from sentinel_market.node.machine.memory import memory_plans
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Machine
 from sentinel_market.protocol.pay_waits import count_replays, count_rounds, list_priced_staffings

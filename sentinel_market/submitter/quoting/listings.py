@@ -14,7 +14,7 @@ from sentinel_market.engine.config.spec import ComputeClass
 from sentinel_market.estimates.memory import choose_memory_plan
 from sentinel_market.estimates.sizes import stored_base_bytes
 from sentinel_market.estimates.step_time import Workload
-from sentinel_market.node.memory import memory_plans
+from sentinel_market.node.machine.memory import memory_plans
 from sentinel_market.protocol.costs.rates import usual_hourly_price
 from sentinel_market.protocol.costs.storage import min_update_steps, verifier_disk_bytes, worker_disk_bytes
 from sentinel_market.protocol.job import JobSpec

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from sentinel_market.estimates.memory import choose_memory_plan
-from sentinel_market.node.memory import list_memory_plans
+from sentinel_market.node.machine.memory import list_memory_plans
 from sentinel_market.protocol.costs.review import choose_min_pledge
 from sentinel_market.protocol.costs.storage import KEEP_RESULT_SECONDS
 from sentinel_market.protocol.market import Job, Terms

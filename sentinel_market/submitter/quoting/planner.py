@@ -16,7 +16,7 @@ from sentinel_market.engine.config.spec import ComputeClass, TrainSpec
 from sentinel_market.engine.models.architecture import has_independent_layers
 from sentinel_market.engine.stages.checks import require_portable
 from sentinel_market.estimates.step_time import Workload
-from sentinel_market.node.judges import require_judges
+from sentinel_market.node.machine.judges import require_judges
 from sentinel_market.protocol.costs.storage import find_storage_excess
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import ListedRole, Listing

@@ -18,12 +18,12 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import Terms, coordinator_fee
 from sentinel_market.protocol.signing import parse_address
-from sentinel_market.submitter.cost import Cost, split_cost
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting import job_time
 from sentinel_market.submitter.quoting.job_time import JobWorkload
 from sentinel_market.submitter.quoting.request import JobPlan, MarketState
 from sentinel_market.submitter.quoting.traffic import DAY_SECONDS
+from sentinel_market.submitter.results.cost import Cost, split_cost
 from sentinel_market.train.options import given_or
 from sentinel_market.utils.amounts import format_amount, parse_amount, show_amount
 from sentinel_market.utils.errors import ConfigError, Obstacle

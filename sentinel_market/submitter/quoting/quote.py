@@ -14,15 +14,15 @@ from sentinel_market.estimates.sizes import download_bytes
 from sentinel_market.protocol.job import JobSpec, TokenizerSection
 from sentinel_market.protocol.market import Job, Terms
 from sentinel_market.protocol.pay_waits import replay_seconds
-from sentinel_market.submitter.cost import Cost
 from sentinel_market.submitter.options import Options
+from sentinel_market.submitter.posting.tokenizer import pack_tokenizer
 from sentinel_market.submitter.quoting.job_time import JobWorkload, start_seconds
 from sentinel_market.submitter.quoting.opening import PoolPlan, plan_pool, require_ended
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import estimate_cost, plan_terms, total_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, MarketState
 from sentinel_market.submitter.quoting.summary import computing_share, describe_job
-from sentinel_market.submitter.tokenizer import pack_tokenizer
+from sentinel_market.submitter.results.cost import Cost
 from sentinel_market.train.planning.continuation import EarlierRun, prepare_continuation
 from sentinel_market.train.planning.hyperparameters import check_precision
 from sentinel_market.train.planning.plan import PreparedRun, TrainPlan

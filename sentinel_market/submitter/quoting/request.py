@@ -7,7 +7,7 @@ from functools import cached_property
 
 from sentinel_market.network.chain.deployment import Bounds, Deployment
 from sentinel_market.network.manifest import Network
-from sentinel_market.node.judges import CourtState
+from sentinel_market.node.machine.judges import CourtState
 from sentinel_market.protocol.job import JobSpec, is_slashable
 from sentinel_market.protocol.limits import DEFAULT_CAPS, StorageCaps
 from sentinel_market.protocol.listing import ListedRole, Listing

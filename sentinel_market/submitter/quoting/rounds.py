@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from sentinel_market.engine.config.spec import MAX_LOCAL_STEPS, MAX_UPDATE_TOKENS, ComputeClass, Optimizer, TrainSpec
-from sentinel_market.node.memory import list_memory_plans
+from sentinel_market.node.machine.memory import list_memory_plans
 from sentinel_market.protocol.costs.rates import STEP_TIMEOUT_FACTOR
 from sentinel_market.protocol.costs.storage import evidence_bytes
 from sentinel_market.protocol.job import (

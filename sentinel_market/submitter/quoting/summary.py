@@ -8,7 +8,7 @@ from typing import Final
 from sentinel_market.engine.config.boundaries import BLOCK_CHANNELS
 from sentinel_market.engine.models.architecture import with_narrow_boundaries
 from sentinel_market.estimates.step_time import loading_seconds
-from sentinel_market.node.judges import list_able_judges
+from sentinel_market.node.machine.judges import list_able_judges
 from sentinel_market.protocol.market import Terms
 from sentinel_market.protocol.pay_waits import SLOTS_PER_DEVICE, count_replays, pay_wait_seconds, settling_seconds
 from sentinel_market.submitter.quoting.job_time import worker_seconds

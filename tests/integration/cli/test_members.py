@@ -31,9 +31,9 @@ from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.hosting.certificate import leaf_certificate, make_certificate
 from sentinel_market.network.keys import Keystore
 from sentinel_market.network.manifest import Network, load_network
-from sentinel_market.node import measurement
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.node.participant import open_participant
-from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.process import measurement
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.submitter import JobHandle
 from sentinel_market.utils.settings import Settings, environment_without_settings

@@ -11,10 +11,10 @@ import pytest
 from sentinel_market.coordinator.services import chain_cache
 from sentinel_market.coordinator.services.watcher import ChainWatcher
 from sentinel_market.network.chain.client import ChainClient
-from sentinel_market.node import session as session_module
-from sentinel_market.node.feed import Feed
+from sentinel_market.node.job import session as session_module
+from sentinel_market.node.job.feed import Feed
+from sentinel_market.node.job.session import JobSession
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.session import JobSession
 from sentinel_market.protocol.messages import EMPTY_TOPIC, ROUNDS_TOPIC, stage_topic
 from testbed.jobs_on_chain import close_round
 from testbed.small_job import DIGEST

@@ -12,8 +12,8 @@ import pytest
 from sentinel_market.coordinator.database import statuses
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.transport.api import MAX_STATUS_BYTES
+from sentinel_market.node.job.presence import Presence, send_status
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.presence import Presence, send_status
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.status import MAX_AWAITED, Awaited, Status
 from testbed.small_job import WORKER

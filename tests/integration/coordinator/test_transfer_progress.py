@@ -7,7 +7,7 @@ from itertools import count
 import pytest
 
 from sentinel_market.network.transport import progress
-from sentinel_market.submitter.transfers import upload_files
+from sentinel_market.submitter.posting.transfers import upload_files
 from sentinel_market.utils.blobs import digest_blob
 from testbed.small_job import DATA
 from tests.integration.coordinator.support import Parties, Server

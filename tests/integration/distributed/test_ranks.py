@@ -30,8 +30,8 @@ from sentinel_market.engine.steps.step import run_all_stages
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.estimates import memory
 from sentinel_market.estimates.memory import rank_device_bytes
-from sentinel_market.node import rank
-from sentinel_market.node.job_process import JobProcess, choose_rank_devices, native_class
+from sentinel_market.node.process import rank
+from sentinel_market.node.process.job_process import JobProcess, choose_rank_devices, native_class
 from sentinel_market.protocol.job import JobSpec, PortableSection
 from sentinel_market.utils.errors import ConfigError, ProcessFailedError
 from sentinel_market.verification.claims import digest_update

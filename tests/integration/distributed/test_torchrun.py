@@ -20,7 +20,7 @@ import pytest
 from lab.bench.programs import post_job
 from sentinel_market.engine.compute.device import Devices
 from sentinel_market.engine.config.spec import ModelSection
-from sentinel_market.node.job_process import native_class
+from sentinel_market.node.process.job_process import native_class
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, LeaseId
 from testbed.market import make_spec

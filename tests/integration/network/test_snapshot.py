@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from sentinel_market.node.snapshot import poll_job
+from sentinel_market.node.job.snapshot import poll_job
 from sentinel_market.protocol.market import GAP
 from testbed.jobs_on_chain import close_round, post_job
 from testbed.localnet import UNIT, LocalNet

@@ -24,8 +24,8 @@ from sentinel_market.protocol.messages import (
     sign_message,
 )
 from sentinel_market.protocol.settlement import StepTotals
-from sentinel_market.submitter.download import download_checkpoint
-from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.following.history import JobHistory
+from sentinel_market.submitter.results.download import download_checkpoint
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.settings import Settings
 from sentinel_market.verification.evidence_folder import FALSE_STEP_FILE

@@ -10,12 +10,12 @@ import pytest
 from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.network.transport.client import CoordinatorClient
-from sentinel_market.node.catch_up import BlobMissingError
+from sentinel_market.node.job.catch_up import BlobMissingError
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.protocol.messages import Envelope, UpdateMessage
-from sentinel_market.submitter.history import JobHistory
-from sentinel_market.submitter.transfers import fetch_start
+from sentinel_market.submitter.following.history import JobHistory
+from sentinel_market.submitter.posting.transfers import fetch_start
 from sentinel_market.utils.blobs import digest_blob
 from testbed.market import Market, make_spec
 from tests.integration.programs.checks import assert_complete

@@ -13,7 +13,7 @@ import pytest
 from sentinel_market.engine.compute.device import Devices
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.models.store import add_base_model, store_folder
-from sentinel_market.node import job_process, rank
+from sentinel_market.node.process import job_process, rank
 from sentinel_market.utils.errors import DeviceError
 from testbed.jobs_on_chain import accept_job
 from testbed.market import STAKE, Market, make_spec, worker_options
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.chain
 
 CRASH = 103
 HANG = 104
-# `tests/unit/node/test_job_process.py` shows that all faults look alike to a program. So one runs by default.
+# `tests/unit/node/process/test_job_process.py` shows that all faults look alike to a program. So one runs by default.
 FAULTS = pytest.mark.parametrize(
     "seed",
     [

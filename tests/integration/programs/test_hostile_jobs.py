@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from sentinel_market.engine.config.spec import ModelSection, StartSection
-from sentinel_market.node.presence import Presence
+from sentinel_market.node.job.presence import Presence
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.utils.errors import TransactionRejectedError

@@ -15,7 +15,7 @@ import pytest
 from sentinel_market.coordinator.storage.relay import Run
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.network.transport.client import RequestRefusedError
-from sentinel_market.node.presence import send_status
+from sentinel_market.node.job.presence import send_status
 from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.market import MAX_IDLE_SECONDS, LeaseId, Report, RoundRecord
 from sentinel_market.protocol.messages import CASES_TOPIC, ROUNDS_TOPIC, Finding, ReportMessage, sign_message

@@ -16,7 +16,7 @@ from torch import Tensor
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.network.transport.client import CoordinatorClient
-from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.protocol.causes import SENTENCES, Cause
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import LeaseId
@@ -159,7 +159,7 @@ def test_a_worker_whose_device_fails_withdraws_its_listing_and_exits(
     def fail_probe(*_: object) -> None:
         raise ConfigError("the device has fallen off the bus")
 
-    monkeypatch.setattr("sentinel_market.node.job_process._probe_devices", fail_probe)
+    monkeypatch.setattr("sentinel_market.node.process.job_process._probe_devices", fail_probe)
     worker = market.start_worker(trainer=Broken, policy=listed_policy())
     market.wait_until(market.client.get_listings)
 

@@ -12,10 +12,10 @@ from sentinel_market.engine.compute.classes import portable_class
 from sentinel_market.engine.compute.device import Devices
 from sentinel_market.engine.config.spec import ComputeClass
 from sentinel_market.network.keys.keystore import Keystore
-from sentinel_market.node.job_process import native_class
-from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.machine.policy import JobPolicy
+from sentinel_market.node.process.job_process import native_class
 from sentinel_market.submitter import Client, Options
-from sentinel_market.submitter.verify import verify_result
+from sentinel_market.submitter.results.verify import verify_result
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.settings import PasswordSource, Settings
 from testbed.localnet import UNIT

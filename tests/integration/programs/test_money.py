@@ -10,8 +10,8 @@ import httpx
 import pytest
 
 from sentinel_market.engine.config.spec import ModelSection
-from sentinel_market.node.policy import JobPolicy
-from sentinel_market.node.presence import Presence
+from sentinel_market.node.job.presence import Presence
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId
 from sentinel_market.utils.errors import TransactionRejectedError

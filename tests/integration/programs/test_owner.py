@@ -12,10 +12,10 @@ import pytest
 
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.network.chain.client import ChainClient
-from sentinel_market.node.hours import WorkingHours
-from sentinel_market.node.job_process import JobProcess
+from sentinel_market.node.machine.hours import WorkingHours
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.pause import PauseSwitch
+from sentinel_market.node.process.job_process import JobProcess
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import UpdateMessage
@@ -38,7 +38,7 @@ def test_a_pause_and_the_end_of_the_hours_keep_the_deposit(
     localnet: LocalNet, model: ModelSection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, resumes: bool
 ) -> None:
     clock = [datetime.fromisoformat("2026-01-05 23:00")]
-    monkeypatch.setattr("sentinel_market.node.availability.local_time", lambda: clock[0])
+    monkeypatch.setattr("sentinel_market.node.machine.availability.local_time", lambda: clock[0])
     switch, may_upload, is_uploading = PauseSwitch(tmp_path / "paused"), threading.Event(), threading.Event()
     policy = make_policy(0, name="attic", hours=WorkingHours.parse(["22:00-07:00"]), max_bandwidth=4 * 10**6)
     processes: list[JobProcess] = []

@@ -11,8 +11,8 @@ import pytest
 
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.network.keys.keystore import Keystore
-from sentinel_market.node.measurement import measure_machine
-from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.machine.policy import JobPolicy
+from sentinel_market.node.process.measurement import measure_machine
 from sentinel_market.protocol.costs import rates
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.listing import ANY_SUBMITTER
@@ -112,13 +112,13 @@ def test_speeds_are_remembered_for_a_day_and_a_verifier_keeps_them(
     assert measure_machine(participant).fp32_flops == first.fp32_flops
 
     with monkeypatch.context() as next_day:
-        next_day.setattr("sentinel_market.node.measurement._REMEMBERED_SECONDS", 0)
+        next_day.setattr("sentinel_market.node.process.measurement._REMEMBERED_SECONDS", 0)
         assert measure_machine(participant, role="verifier").fp32_flops == first.fp32_flops
     assert measure_machine(participant).fp32_flops != first.fp32_flops
 
 
 def test_a_listing_follows_the_stake_of_its_account(market: Market, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("sentinel_market.node.discovery._RENEWAL_SECONDS", 1.0)
+    monkeypatch.setattr("sentinel_market.node.machine.discovery._RENEWAL_SECONDS", 1.0)
     monkeypatch.setattr("sentinel_market.node.participant._BLOCKS_PER_MAINTENANCE", 4)
     party = market.start_worker(policy=make_policy(UNIT)).party
     market.wait_until(market.client.get_listings)

@@ -9,9 +9,9 @@ import pytest
 
 from sentinel_market.engine.compute.device import Devices
 from sentinel_market.engine.config.spec import ModelSection
-from sentinel_market.node import job_process
-from sentinel_market.node.job_process import choose_rank_devices, native_class
-from sentinel_market.node.rank import Role
+from sentinel_market.node.process import job_process
+from sentinel_market.node.process.job_process import choose_rank_devices, native_class
+from sentinel_market.node.process.rank import Role
 from sentinel_market.protocol.job import JobSpec
 from testbed.localnet import Party
 from testbed.market import Market, make_spec, open_policy, worker_options

@@ -18,9 +18,9 @@ from sentinel_market.coordinator.wheel import build_wheel
 from sentinel_market.engine.compute.classes import portable_class
 from sentinel_market.engine.config.spec import ComputeClass, ModelSection
 from sentinel_market.network.transport.client import CoordinatorClient
-from sentinel_market.node.measurement import measure_machine
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.process.measurement import measure_machine
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.listing import ListedRole, Listing

@@ -26,7 +26,7 @@ from sentinel_market.engine.config.spec import StartSection
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.inputs import read_corpus
 from sentinel_market.network.keys.keystore import Keystore
-from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.protocol.costs.storage import sharded_bytes
 from sentinel_market.protocol.listing import ListedRole
 from sentinel_market.protocol.market import GAP, MAX_IDLE_SECONDS, NO_CHECKPOINT, LeaseId, RoundRecord
@@ -36,7 +36,7 @@ from sentinel_market.protocol.status import Status
 from sentinel_market.submitter import Client, JobHandle, JobRefusedError, Options, Quote
 from sentinel_market.submitter.quoting.quote import EarlierJob
 from sentinel_market.submitter.quoting.request import MarketState
-from sentinel_market.submitter.receipt import read_receipt
+from sentinel_market.submitter.results.receipt import read_receipt
 from sentinel_market.train.evaluation.progress import describe_changes
 from sentinel_market.train.loop import LocalRun
 from sentinel_market.train.options import TrainOptions
@@ -296,7 +296,7 @@ def test_a_failed_upload_is_finished_by_the_next_try(sam: Submitter, monkeypatch
     quote = sam.quote(Options(steps=100, price="0.04"))
     sam.coordinator.stop()
     with monkeypatch.context() as patch, pytest.raises(CoordinatorUnavailableError, match="Run the same command again"):
-        patch.setattr("sentinel_market.submitter.transfers._UPLOAD_ATTEMPTS", 1)
+        patch.setattr("sentinel_market.submitter.posting.transfers._UPLOAD_ATTEMPTS", 1)
         sam.post(quote)
     sam.coordinator.start()
     with pytest.raises(ConfigError, match="other --allow-workers"):
@@ -318,7 +318,7 @@ def test_a_follower_leaves_the_upload_of_a_continuation_to_the_next_try(
     quote = sam.client.quote_continuation(earlier)
     sam.coordinator.stop()
     with monkeypatch.context() as patch, pytest.raises(CoordinatorUnavailableError):
-        patch.setattr("sentinel_market.submitter.transfers._UPLOAD_ATTEMPTS", 1)
+        patch.setattr("sentinel_market.submitter.posting.transfers._UPLOAD_ATTEMPTS", 1)
         sam.post(quote)
     sam.coordinator.start()
 
@@ -654,8 +654,8 @@ def test_saved_checkpoints_wait_for_the_submitter_and_have_the_local_bits(sam: S
     sentinel("model", "verify", "model", "--chain")
 
     with (
-        patch("sentinel_market.submitter.pull._find_best_record", return_value=None),
-        patch("sentinel_market.submitter.pull._write_subfolder", side_effect=OSError("The disk is full")),
+        patch("sentinel_market.submitter.results.pull._find_best_record", return_value=None),
+        patch("sentinel_market.submitter.results.pull._write_subfolder", side_effect=OSError("The disk is full")),
     ):
         assert sam.client.job(1).result("small-disk").steps == 16
 
@@ -664,7 +664,10 @@ def test_saved_checkpoints_wait_for_the_submitter_and_have_the_local_bits(sam: S
             raise KeyboardInterrupt
         write_result(folder, *args, **keywords)
 
-    with patch("sentinel_market.submitter.pull.write_result", interrupt_checkpoint), pytest.raises(KeyboardInterrupt):
+    with (
+        patch("sentinel_market.submitter.results.pull.write_result", interrupt_checkpoint),
+        pytest.raises(KeyboardInterrupt),
+    ):
         sam.client.job(1).result("stopped")
     assert read_record(Path("stopped")).steps == 16
     assert not list(Path("stopped").glob("checkpoint-*"))

@@ -15,8 +15,9 @@ from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.stage import StageLayout
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.limits import StorageCaps
-from sentinel_market.submitter import Options, Quote, transfers
-from sentinel_market.submitter.download import download_checkpoint
+from sentinel_market.submitter import Options, Quote
+from sentinel_market.submitter.posting import transfers
+from sentinel_market.submitter.results.download import download_checkpoint
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, MalformedError
 from sentinel_market.utils.mapped import Blob

@@ -11,9 +11,9 @@ import pytest
 
 import sentinel_market
 from sentinel_market.engine.config.manifest import CheckpointManifest
-from sentinel_market.submitter.history import JobHistory
-from sentinel_market.submitter.pull import pull_result
-from sentinel_market.submitter.verify import verify_result
+from sentinel_market.submitter.following.history import JobHistory
+from sentinel_market.submitter.results.pull import pull_result
+from sentinel_market.submitter.results.verify import verify_result
 from sentinel_market.train.output.record import RunSources, read_record
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.blobs import digest_blob
@@ -39,7 +39,7 @@ def test_a_pull_over_a_breaking_link_moves_each_byte_once(sam: Submitter) -> Non
         history = JobHistory(sam.market.chain, coordinator, first.id)
         history.refresh()
         with (
-            patch("sentinel_market.submitter.pull.write_result", Mock(side_effect=KeyboardInterrupt)),
+            patch("sentinel_market.submitter.results.pull.write_result", Mock(side_effect=KeyboardInterrupt)),
             pytest.raises(KeyboardInterrupt),
         ):
             pull_result(history, FOLDER, source=source)

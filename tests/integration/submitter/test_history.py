@@ -33,13 +33,13 @@ from sentinel_market.protocol.rounds import plan_round
 from sentinel_market.protocol.signing import derive_key
 from sentinel_market.protocol.status import Status
 from sentinel_market.submitter import Client
-from sentinel_market.submitter.history import JobHistory
-from sentinel_market.submitter.incidents import describe_incidents
+from sentinel_market.submitter.following.history import JobHistory
+from sentinel_market.submitter.following.incidents import describe_incidents
+from sentinel_market.submitter.following.progress import JobProgress, PaceReader
 from sentinel_market.submitter.job_handle import raise_if_failed
-from sentinel_market.submitter.progress import JobProgress, PaceReader
-from sentinel_market.submitter.pull import pull_result
-from sentinel_market.submitter.receipt import read_receipt
-from sentinel_market.submitter.verify import verify_result
+from sentinel_market.submitter.results.pull import pull_result
+from sentinel_market.submitter.results.receipt import read_receipt
+from sentinel_market.submitter.results.verify import verify_result
 from sentinel_market.train.output.record import BEST_FOLDER, RunSources, read_record
 from sentinel_market.train.output.store import RunStore
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, DivergedError, MalformedError

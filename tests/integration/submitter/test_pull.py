@@ -12,14 +12,14 @@ from torch import Tensor
 from lab.demo.report import write_report
 from sentinel_market.engine.compute.device import Devices
 from sentinel_market.engine.config.spec import ModelSection
-from sentinel_market.node.evidence import judge_folder, pull_evidence
+from sentinel_market.node.process.evidence import judge_folder, pull_evidence
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.status import Status
-from sentinel_market.submitter.history import JobHistory
-from sentinel_market.submitter.incidents import describe_incidents
-from sentinel_market.submitter.pull import pull_result
-from sentinel_market.submitter.receipt import read_receipt
-from sentinel_market.submitter.verify import verify_result
+from sentinel_market.submitter.following.history import JobHistory
+from sentinel_market.submitter.following.incidents import describe_incidents
+from sentinel_market.submitter.results.pull import pull_result
+from sentinel_market.submitter.results.receipt import read_receipt
+from sentinel_market.submitter.results.verify import verify_result
 from sentinel_market.train.output.blobs import read_checkpoint_blobs
 from sentinel_market.train.output.record import RunSources, read_record
 from sentinel_market.train.output.verify import find_changes

@@ -21,9 +21,9 @@ from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.protocol.status import State, Status
 from sentinel_market.protocol.successor import derive_successor
 from sentinel_market.submitter import Client, JobHandle, JobProgress, NoSuccessError, Options, Quote
-from sentinel_market.submitter.receipt import read_receipt
+from sentinel_market.submitter.results.receipt import read_receipt
+from sentinel_market.submitter.results.verify import verify_result
 from sentinel_market.submitter.tune import train_on_network
-from sentinel_market.submitter.verify import verify_result
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.terminal import Terminal
 from testbed.jobs_on_chain import accept_job, make_report, release_all, settle, slash

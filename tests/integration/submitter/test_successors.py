@@ -19,8 +19,8 @@ from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.pool import CONTINUING_SECONDS, MAX_CONTINUING_SECONDS, STALL_SECONDS
 from sentinel_market.protocol.signing import recover
 from sentinel_market.submitter import Client, JobHandle, Options
-from sentinel_market.submitter.receipt import read_receipt
-from sentinel_market.submitter.verify import verify_result
+from sentinel_market.submitter.results.receipt import read_receipt
+from sentinel_market.submitter.results.verify import verify_result
 from sentinel_market.utils.amounts import format_amount
 from sentinel_market.utils.errors import ConfigError
 from testbed.jobs_on_chain import accept_job
@@ -111,7 +111,7 @@ def test_an_approved_successor_is_posted_once_wherever_its_command_is_killed(org
     assert recover(bytes.fromhex(digest), bytes.fromhex(signature[2:])) == organizer.market.chain.registry.owner()
     command = [*shlex.split(shown.splitlines()[-1])[1:], "--learning-rate", "0.005", "--yes"]
 
-    with patch("sentinel_market.submitter.successor.upload_job", side_effect=KeyboardInterrupt):
+    with patch("sentinel_market.submitter.pools.successor.upload_job", side_effect=KeyboardInterrupt):
         sentinel(*command, code=130)
     with patch.object(JobHandle, "follow", side_effect=KeyboardInterrupt):
         assert "already" in sentinel(*command, code=130)
@@ -173,7 +173,7 @@ def check_model(organizer: Submitter) -> None:
         ({"spec": replace(first.spec, start=replace(first.spec.start, steps=1))}, "does not go on"),
     ]:
         forged = receipt.model_copy(update={"predecessors": (first.model_copy(update=forgery),)})
-        with patch("sentinel_market.submitter.verify.read_receipt", return_value=forged):
+        with patch("sentinel_market.submitter.results.verify.read_receipt", return_value=forged):
             assert problem in " ".join(verify_result(Path("model"), organizer.market.chain).problems)
 
 

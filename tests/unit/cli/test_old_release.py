@@ -9,8 +9,8 @@ from unittest.mock import Mock
 import pytest
 
 from sentinel_market.submitter import JobHandle
-from sentinel_market.submitter.receipt import read_receipt
-from sentinel_market.submitter.store import JobStore
+from sentinel_market.submitter.posting.store import JobStore
+from sentinel_market.submitter.results.receipt import read_receipt
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import UserError
 from tests.support.command_line import CommandLine

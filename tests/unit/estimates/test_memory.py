@@ -12,7 +12,7 @@ from sentinel_market.engine.models.architecture import _build_meta_model, get_la
 from sentinel_market.engine.models.layout import flat_size
 from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.estimates import memory
-from sentinel_market.node.memory import list_memory_plans
+from sentinel_market.node.machine.memory import list_memory_plans
 from sentinel_market.protocol.job import JobSpec
 from testbed.job_requests import CONFIGS as LARGE_CONFIGS
 from testbed.models import ALL_CONFIGS, CONFIGS, make_job_spec

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from pydantic import ValidationError
 
 from sentinel_market.engine.config.manifest import CheckpointManifest
-from sentinel_market.node.session import require_job_file
+from sentinel_market.node.job.session import require_job_file
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.messages import Envelope, EvidenceIndex, Reason, RoundMessage, open_envelope, sign_message

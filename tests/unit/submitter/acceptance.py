@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from unittest.mock import Mock, patch
 
-from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.submitter.quoting.pricing import plan_terms
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from tests.unit.worker.support import accepted_job

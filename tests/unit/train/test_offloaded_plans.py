@@ -16,7 +16,7 @@ from lab.bench.offloading import (
     trace_whole_step,
 )
 from sentinel_market.estimates import memory
-from sentinel_market.node.memory import memory_plans
+from sentinel_market.node.machine.memory import memory_plans
 from sentinel_market.submitter.quoting.job_time import JobWorkload
 from sentinel_market.train.planning.hyperparameters import choose_batch_size
 from sentinel_market.train.planning.local import list_local_plans

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.protocol.costs import fees
 from sentinel_market.protocol.job import AuditMode, RoundsSection, VerificationSection
 from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS

@@ -10,7 +10,7 @@ import pytest
 
 from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.engine.steps.checkpoint import Checkpoint
-from sentinel_market.node.catch_up import BlobMissingError, CheckpointSource
+from sentinel_market.node.job.catch_up import BlobMissingError, CheckpointSource
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError
 from testbed.honest import train_on_records

@@ -13,8 +13,8 @@ import pytest
 
 from sentinel_market.engine.compute.device import Devices
 from sentinel_market.engine.config.spec import ModelSection
-from sentinel_market.node.job_process import JobProcess, RemoteStage
-from sentinel_market.node.policy import JobPolicy, ModelPolicy
+from sentinel_market.node.machine.policy import JobPolicy, ModelPolicy
+from sentinel_market.node.process.job_process import JobProcess, RemoteStage
 from sentinel_market.protocol.settlement import StepTotals
 from testbed.corpus import small_llama
 from testbed.machines import MACHINES

@@ -22,7 +22,7 @@ from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.round import compute_update
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.values.tensors import NonFiniteError
-from sentinel_market.node.catch_up import CachedState, CheckpointSource
+from sentinel_market.node.job.catch_up import CachedState, CheckpointSource
 from sentinel_market.protocol.causes import Cause
 from testbed.in_memory import JOB
 from testbed.models import load_test_model, write_model

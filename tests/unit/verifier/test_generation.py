@@ -13,7 +13,7 @@ from tokenizers import Regex, Tokenizer, decoders, models
 from sentinel_market.protocol.costs.storage import MESSAGE_BYTES
 from sentinel_market.protocol.job import TokenizerSection
 from sentinel_market.protocol.messages import GenerationMessage, ValidationLossMessage
-from sentinel_market.submitter.tokenizer import SharedTokenizer
+from sentinel_market.submitter.posting.tokenizer import SharedTokenizer
 from sentinel_market.utils.blobs import digest_blob
 from testbed.scripted_job import ScriptedJob, StartJob
 from verifier.checkpoints import generation

@@ -16,9 +16,9 @@ from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import IGNORED, Corpus, Sequences
 from sentinel_market.engine.models import store
 from sentinel_market.engine.models.folder import describe_folder
-from sentinel_market.node import rank
-from sentinel_market.node.maintenance import remove_old_files
-from sentinel_market.node.policy import JobPolicy, ModelPolicy
+from sentinel_market.node.machine.maintenance import remove_old_files
+from sentinel_market.node.machine.policy import JobPolicy, ModelPolicy
+from sentinel_market.node.process import rank
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.utils.errors import ConfigError, JobUnavailableError
 from testbed.machines import MACHINES

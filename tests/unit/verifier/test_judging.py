@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.limits import REPLAY_SHARE
 from sentinel_market.protocol.listing import ANY_SUBMITTER

@@ -9,8 +9,8 @@ import pytest
 
 from sentinel_market.engine.compute.classes import portable_class
 from sentinel_market.engine.config.spec import ComputeClass
-from sentinel_market.node.job_process import max_pass_seconds
-from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.machine.policy import JobPolicy
+from sentinel_market.node.process.job_process import max_pass_seconds
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.protocol.market import LeaseId
@@ -184,7 +184,7 @@ def test_an_update_with_more_steps_than_its_class_allows_is_refused_without_a_re
 
 def test_a_flood_does_not_evict_the_first_qualifying_step(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
     job = start_job(**MIXED)
-    monkeypatch.setattr("sentinel_market.node.feed._MAX_CACHED_BYTES", 20_000)
+    monkeypatch.setattr("sentinel_market.node.job.feed._MAX_CACHED_BYTES", 20_000)
     for cursor in range(1000, 1100):
         job.post(job.workers[PORTABLE], DivergedMessage(job=JOB, worker=PORTABLE, run=JOB, replica=1, cursor=cursor))
     switch_class(job, PORTABLE)

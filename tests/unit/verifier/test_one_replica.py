@@ -9,7 +9,7 @@ import pytest
 from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.round import compute_update
-from sentinel_market.node.session import find_periods_file
+from sentinel_market.node.job.session import find_periods_file
 from sentinel_market.protocol.settlement import StepTotals
 from testbed.honest import train_on_records
 from testbed.in_memory import JOB

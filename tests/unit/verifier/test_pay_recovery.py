@@ -14,8 +14,8 @@ import pytest
 
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.steps.merge import merge_round
-from sentinel_market.node.policy import JobPolicy
-from sentinel_market.node.session import find_periods_file
+from sentinel_market.node.job.session import find_periods_file
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import RoundMessage
 from sentinel_market.protocol.settlement import MAX_PERIOD_SECONDS, StepTotals

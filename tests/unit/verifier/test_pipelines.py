@@ -483,7 +483,7 @@ def test_a_gradient_that_its_receivers_cannot_apply_costs_them_no_deposit(
 def test_a_stage_that_floods_its_last_step_out_of_the_caches_is_dropped_for_a_neighbours_missing_update(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch, num_junk: int, dropped: set[LeaseId]
 ) -> None:
-    monkeypatch.setattr("sentinel_market.node.feed._MAX_CACHED_BYTES", 20_000)
+    monkeypatch.setattr("sentinel_market.node.job.feed._MAX_CACHED_BYTES", 20_000)
     job = start_job(
         **JOB | {"replicas": 1, "local_steps": 10}, rounds=replace(ROUNDS, step_seconds=1, timeout_seconds=1)
     )

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.protocol.successor import derive_successor
 from sentinel_market.utils.errors import ConfigError
 from testbed.in_memory import JOB

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import torch
 
-from sentinel_market.node.outbox import SEND_ONCE
+from sentinel_market.node.job.outbox import SEND_ONCE
 from sentinel_market.protocol.messages import AuditMessage
 from sentinel_market.protocol.settlement import Settlement
 from testbed.in_memory import JOB

@@ -19,7 +19,7 @@ from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.round import Update
 from sentinel_market.engine.values.tensors import NonFiniteError
-from sentinel_market.node.catch_up import CachedState, CheckpointSource
+from sentinel_market.node.job.catch_up import CachedState, CheckpointSource
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import (

@@ -17,10 +17,10 @@ from sentinel_market.engine.corpus.shard_codec import encode_shard
 from sentinel_market.engine.corpus.shards import make_shard_reader
 from sentinel_market.engine.steps.inputs import list_shards
 from sentinel_market.engine.values.batches import shuffled_rows
-from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.waits import describe_wait
-from sentinel_market.submitter import transfers
+from sentinel_market.submitter.posting import transfers
 from sentinel_market.utils.blobs import digest_blob
 from testbed.in_memory import CONTACT_SECONDS, JOB, MIN_HOLD_SECONDS
 from testbed.scripted_job import ROUNDS, ScriptedJob, StartJob

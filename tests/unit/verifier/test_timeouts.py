@@ -11,7 +11,7 @@ import pytest
 
 from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.node.clock import Clock
-from sentinel_market.node.presence import send_status
+from sentinel_market.node.job.presence import send_status
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import GAP, LeaseId
 from sentinel_market.protocol.messages import Reason

@@ -8,12 +8,12 @@ from contextlib import suppress
 from typing import Any
 from unittest.mock import Mock
 
-from sentinel_market.node.availability import Availability
-from sentinel_market.node.discovery import ListingHeartbeat
-from sentinel_market.node.hours import WorkingHours
+from sentinel_market.node.job.presence import Presence, send_status
+from sentinel_market.node.machine.availability import Availability
+from sentinel_market.node.machine.discovery import ListingHeartbeat
+from sentinel_market.node.machine.hours import WorkingHours
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.policy import JobPolicy
-from sentinel_market.node.presence import Presence, send_status
 from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId, RoundRecord, Work
 from testbed.in_memory import JOB
 from testbed.scripted_job import FIRST, ScriptedJob, SteppedSession

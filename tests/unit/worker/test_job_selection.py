@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import GAP, Job, LeaseId
 from sentinel_market.protocol.rounds import RoundPlan, plan_round

@@ -14,8 +14,8 @@ import pytest
 from sentinel_market.engine.compute.mapped import to_buffer
 from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.engine.config.spec import StartSection
-from sentinel_market.node.catch_up import BlobMissingError
-from sentinel_market.node.kept_states import KeptStates
+from sentinel_market.node.job.catch_up import BlobMissingError
+from sentinel_market.node.job.kept_states import KeptStates
 from sentinel_market.protocol.costs.storage import count_catch_up_updates, worker_disk_bytes
 from sentinel_market.protocol.market import Job, RoundRecord
 from sentinel_market.utils.mapped import find_file
@@ -111,7 +111,9 @@ def test_keeping_a_state_copies_no_vector(start_job: StartJob, monkeypatch: pyte
 def test_a_state_that_does_not_fit_is_not_kept(start_job: StartJob) -> None:
     job = start_job(replicas=2, rounds=UPLOADING)
     job.train_round()
-    with patch("sentinel_market.node.kept_states.write_or_link", lambda _, blob: Path("/dev/full").write_bytes(blob)):
+    with patch(
+        "sentinel_market.node.job.kept_states.write_or_link", lambda _, blob: Path("/dev/full").write_bytes(blob)
+    ):
         catch_up(job)
     assert list_files(job) == []
 

@@ -12,8 +12,8 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from sentinel_market.network.transport.client import RequestRefusedError
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.listing import LISTING_SECONDS
 from sentinel_market.utils.errors import CoordinatorUnavailableError, FatalError
 from testbed.in_memory import JOB, ManualClock

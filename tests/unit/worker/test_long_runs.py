@@ -11,8 +11,8 @@ import pytest
 
 from sentinel_market.coordinator.page.views.market import build_listing_view
 from sentinel_market.network.retry import SkippedJobs
-from sentinel_market.node.discovery import ListingHeartbeat
-from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.machine.discovery import ListingHeartbeat
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.rounds import max_stall_seconds
 from sentinel_market.utils.amounts import show_amount

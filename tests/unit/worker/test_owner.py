@@ -14,7 +14,7 @@ import pytest
 from sentinel_market.cli.membership.control import save_options
 from sentinel_market.cli.membership.roles import RoleOptions, measure_job_policy
 from sentinel_market.network.keys import Keystore
-from sentinel_market.node.hours import WorkingHours
+from sentinel_market.node.machine.hours import WorkingHours
 from sentinel_market.node.pause import PauseSwitch
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.utils import throttle
@@ -101,6 +101,6 @@ def test_the_default_price_follows_the_measured_speed(
 ) -> None:
     card = MACHINES["24gb"]
     machine = card.model_copy(update={"half_flops": int(pace * card.half_flops), "gpu_bytes": gpu_gib << 30})
-    monkeypatch.setattr("sentinel_market.node.measurement.measure_machine", Mock(return_value=machine))
+    monkeypatch.setattr("sentinel_market.node.process.measurement.measure_machine", Mock(return_value=machine))
 
     assert measure_job_policy(Mock(), make_options()).hourly_price == parse_amount(price)

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.protocol.market import GAP, LeaseId
 from sentinel_market.protocol.rounds import max_stall_seconds
 from sentinel_market.utils.amounts import show_amount

@@ -287,12 +287,12 @@ def test_an_update_waits_for_room_on_the_disk_and_is_paid(
     def wait() -> None:
         waits.append(holder.stage.num_runs)
         if len(waits) == 3:
-            monkeypatch.setattr("sentinel_market.node.outbox.write_or_link", write_or_link)
+            monkeypatch.setattr("sentinel_market.node.job.outbox.write_or_link", write_or_link)
         elif len(waits) > 3:
             finish_round(job)
 
     monkeypatch.setattr(
-        "sentinel_market.node.outbox.write_or_link", lambda _, blob: Path("/dev/full").write_bytes(blob)
+        "sentinel_market.node.job.outbox.write_or_link", lambda _, blob: Path("/dev/full").write_bytes(blob)
     )
     holder.train(wait, make_member(holder))
 

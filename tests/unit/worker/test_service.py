@@ -11,9 +11,9 @@ from unittest.mock import Mock
 import pytest
 
 from sentinel_market.engine.config.spec import ModelSection
+from sentinel_market.node.job.presence import send_status
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.policy import JobPolicy
-from sentinel_market.node.presence import send_status
 from sentinel_market.protocol.causes import SENTENCES, Cause, Trigger
 from sentinel_market.protocol.costs.rates import hourly_price
 from sentinel_market.protocol.market import GAP, LeaseId, Work

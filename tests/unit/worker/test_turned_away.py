@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from sentinel_market.node.presence import Presence
+from sentinel_market.node.job.presence import Presence
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.utils.errors import JobUnavailableError
 from testbed.in_memory import JOB, MIN_HOLD_SECONDS

@@ -26,8 +26,8 @@ from sentinel_market.engine.compute.fusion import Implementation
 from sentinel_market.engine.conformance import self_test
 from sentinel_market.engine.conformance.self_test import SelfTest, run_self_test, worst_case_codes
 from sentinel_market.estimates.speed import measure_portable_flops
-from sentinel_market.node.background_compiler import BackgroundCompiler
-from sentinel_market.node.job_process import list_classes
+from sentinel_market.node.process.background_compiler import BackgroundCompiler
+from sentinel_market.node.process.job_process import list_classes
 from sentinel_market.utils.errors import ConfigError, ProcessFailedError, StoppedError
 from sentinel_market.utils.isolation import START_SECONDS, fork_launcher, run_isolated
 from testbed.simulated_cuda import Gpu, call_on_gpu

@@ -38,8 +38,8 @@ from sentinel_market.engine.models.store import (
     tensor_path,
 )
 from sentinel_market.engine.stages.model import StageModel
-from sentinel_market.node import rank
-from sentinel_market.node.policy import JobPolicy, ModelPolicy
+from sentinel_market.node.machine.policy import JobPolicy, ModelPolicy
+from sentinel_market.node.process import rank
 from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.output.folder import find_base
 from sentinel_market.train.planning.prepare import with_base_digest

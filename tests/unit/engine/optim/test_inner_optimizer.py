@@ -22,7 +22,7 @@ from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.stages.streaming import StreamedStage
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.values.batches import make_batch
-from sentinel_market.node.job_process import JobProcess
+from sentinel_market.node.process.job_process import JobProcess
 from sentinel_market.utils.errors import ProcessFailedError, SpecError
 from testbed.corpus import small_llama
 from testbed.models import ALL_CONFIGS, chats, load_test_model, make_job_spec, write_model

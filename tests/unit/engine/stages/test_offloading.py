@@ -32,8 +32,8 @@ from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.steps.step import evaluate, run_passes
 from sentinel_market.engine.values.batches import Batch, LocalSteps, make_batch
 from sentinel_market.engine.values.tensors import NonFiniteError
-from sentinel_market.node import rank
-from sentinel_market.node.job_process import JobProcess
+from sentinel_market.node.process import rank
+from sentinel_market.node.process.job_process import JobProcess
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.verification.claims import digest_update
 from testbed.models import ALL_CONFIGS, chats, load_test_model, make_job_spec
