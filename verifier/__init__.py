@@ -30,5 +30,5 @@ A false update leads to a slash in this order:
 4. `audits.auditor` fails all held steps of the account. A settlement freezes that pay, and a record drops the worker.
 5. At another verifier, the *judge*, `court.judging` replays the evidence, and countersigns the report.
 6. `court.judging` sends the signatures to contracts/core/Court.sol, which takes half the stake, bans the worker, and
-   returns its pay to the submitter.
+   returns the worker's pay to the submitter.
 """

@@ -1,4 +1,4 @@
-"""What every part of a job's verifier works with. `verifier.jobs.table` builds it when the job gets its turn."""
+"""What every part of a job's verifier works with. `verifier.jobs.table` builds the context at the job's turn."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class JobContext:
 
     Attributes:
         main_device: The stages of `process`, on which the verifier checks, merges, evaluates and replays.
-        spare_devices: The verifier's other devices, each with a process of its own. They only replay updates.
+        spare_devices: The verifier's other devices, each with a process of its own. These devices only replay updates.
         replay_threads: Has a thread for the main device, and one for each spare device.
         is_pool: Whether a pool pays for the job.
     """
@@ -35,5 +35,5 @@ class JobContext:
 
     @property
     def stages(self) -> Sequence[RemoteStage]:
-        """All stages of the model, which compute in the job's process and in its main class."""
+        """All stages of the model, which compute in the job's process and in the job's main class."""
         return self.process.stages

@@ -1,4 +1,4 @@
-"""The devices on which a verifier replays, and the lock by which its loop and a replay take turns on a device."""
+"""The devices on which a verifier replays, and the lock by which a job's loop and a replay take turns on a device."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from sentinel_market.engine.steps.stage import Stage
 
 
 class DeviceLock:
-    """A fair lock. Hold it from `Stage.load_weights` until the result of the computation is read."""
+    """A fair lock. Hold the lock from `Stage.load_weights` until the result of the computation is read."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -30,7 +30,7 @@ class DeviceLock:
         return self._lock.locked()
 
     def yield_turn(self) -> None:
-        """Let the other thread use the device if it is waiting, and then take it back."""
+        """Let a waiting thread use the device, and then take the device back."""
         self._lock.release()
         self.__enter__()
 

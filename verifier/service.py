@@ -1,7 +1,7 @@
 """The verifier as a long-running program, which `sentinel run verifier` starts.
 
-Once the network's owner has admitted the account, `serve` follows the jobs that name it (`jobs`), and judges the
-reports of the other verifiers (`judging`).
+Once the network's owner has admitted the account, `serve` follows the jobs that name the account (`jobs`), and judges
+the reports of the other verifiers (`judging`).
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 def serve(participant: Participant, policy: JobPolicy | None = None) -> None:
     """Verify the jobs that name this account and meet the policy, until `participant.stopping` is set.
 
-    The account must be admitted. During a pause it refuses new jobs, but finishes the others and still judges reports.
+    The account must be admitted. A paused verifier refuses new jobs, but finishes the others and still judges reports.
 
     Raises:
         FatalError: The network's owner has removed this verifier.

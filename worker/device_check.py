@@ -40,7 +40,7 @@ Arithmetic = Literal["fp32", "bf16", "portable"]
 """A precision of the native class, or the portable class."""
 
 LARGE_STEP: Final = "large step"
-"""This step fills the device, so it reaches the kernels that real models use. A burn-in repeats it."""
+"""This step fills the device, and so reaches the kernels that real models use. A burn-in repeats the step."""
 CPU_COMPARISON: Final = "step close to the CPU's"
 """This finds a deterministic but wrong GPU. The step has GPT-2's vocabulary, which makes the head's sums long."""
 _VOCABULARY_SIZE: Final = 50_257
@@ -55,7 +55,7 @@ class Check:
 
     Attributes:
         name: The name of a test vector, `CPU_COMPARISON` or `LARGE_STEP`.
-        digest: The result of its first run.
+        digest: The result of the computation's first run.
         num_runs: The number of runs in all processes.
         problem: The failure, or None.
     """
@@ -165,7 +165,7 @@ def anonymize(text: str) -> str:
 def _run_checks(
     device: str, arithmetic: Arithmetic, implementation: Implementation | None, *, burn_in_seconds: float
 ) -> Iterator[Check]:
-    """Run each computation in one process, and compare it with its known digest or with a second process."""
+    """Run each computation in one process, and compare the result with a known digest or with a second process."""
     known: dict[str, str] = vectors.load_vectors()["digests"] if arithmetic == "portable" else {}
     names = list(known or RUN_VECTORS)
     if not known and not is_cpu(device):
@@ -203,7 +203,7 @@ def _repeat(check: Check, compute: Callable[[str], str], *, seconds: float) -> C
 
 
 class _Runner:
-    """A child process that computes in one arithmetic. It starts when it is needed, and again after a failure."""
+    """A child process that computes in one arithmetic. The process starts on demand, and again after a failure."""
 
     def __init__(self, device: str, arithmetic: Arithmetic, implementation: Implementation | None) -> None:
         self._device = device

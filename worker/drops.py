@@ -47,7 +47,7 @@ class LeaseHistory:
     def explain_end(
         self, job: Job, lease: Lease, mismatch: str, *, num_steps: int = 0, was_unprofitable: bool = False
     ) -> None:
-        """Log the earnings of a lease that has computed `num_steps`, and the cause of its drop if it was dropped.
+        """Log the earnings of a lease that has computed `num_steps`, and the cause of any drop.
 
         Args:
             mismatch: The advice for a qualifying step that differs from its replay, or "" if there is none.

@@ -1,4 +1,4 @@
-"""Follow a worker's held pay, also after it has left a job, and stop working for a job that never settles."""
+"""Follow a worker's held pay, also after the worker has left a job, and stop working for a job that never settles."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 
 
 def require_settlements(pay: JobPay) -> None:
-    """Raise JobNotWorthwhileError if the job's verifier records this account's work, but does not settle it."""
+    """Raise JobNotWorthwhileError if the job's verifier records this account's work, but does not settle the pay."""
     if is_overdue(pay.job, pay.position):
         duration = format_duration(pay.job.time - pay.position.held_since)
         raise JobNotWorthwhileError(f"its verifier has settled none of this worker's held pay for {duration}")

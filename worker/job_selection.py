@@ -26,7 +26,7 @@ from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import format_duration, format_gigabytes
 
 MAX_LOSSES: Final = 3
-"""After this many leases in a job have lost it money, a worker skips the job for an hour or more.
+"""After this many leases in a job have lost money, a worker skips the job for an hour or more.
 
 Each further such lease has the same effect. See `worker.drops`.
 """
@@ -39,8 +39,8 @@ class Opening:
     Attributes:
         number: The job's number.
         missing: The workers that the replica lacks, including this slot's worker.
-        waiting: The workers that it has.
-        is_queued: Whether the job's verifier has no room for it.
+        waiting: The workers that the replica has.
+        is_queued: Whether the job's verifier has no room for the job.
         hourly_pay: The result of `planned_hourly_pay`.
     """
 
@@ -62,16 +62,16 @@ class Opening:
 
 @dataclass(frozen=True, kw_only=True)
 class Standstill:
-    """The state of a lease that cannot train: its replica lacks workers, or its job is queued.
+    """The state of a lease that cannot train: the replica lacks workers, or the job is queued.
 
     As in `Opening`, a job with too few workers to train counts as one replica with the slots of `min_replicas`.
 
     Attributes:
         number: The job's number.
-        missing: The workers that its replica lacks. With 0, the job is queued.
-        waiting: The workers that its replica has, including this worker.
+        missing: The workers that the lease's replica lacks. With 0, the job is queued.
+        waiting: The workers that the lease's replica has, including this worker.
         seconds: The time since the worker claimed its slot.
-        full_verifier: The job's verifier if it has no room for the job or lacks its data, and otherwise None.
+        full_verifier: The job's verifier if that verifier has no room or lacks the job's data, and otherwise None.
     """
 
     number: int
@@ -183,7 +183,7 @@ def describe_opening(
 def find_standstill(
     job: Job, plan: RoundPlan, own: Lease, statuses: Sequence[SeenStatus], *, min_replicas: int = 1
 ) -> Standstill | None:
-    """Return the `Standstill` of a lease, or None if it trains or is about to."""
+    """Return the `Standstill` of a lease, or None if the lease trains or is about to."""
     holders = job.holders
     replica = plan.find_replica(own.id)
     if own.id not in holders:

@@ -1,8 +1,8 @@
-"""Hold a lease, and end it without a drop.
+"""Hold a lease, and end the lease without a drop.
 
 The verifier drops a worker that goes silent, or that leaves before it has done its part of a round. So a worker that
 wants to leave stays in contact, waits for the minimum hold, leaves on the chain, and then delivers the update of the
-current round. `worker.round` calls `LeaseManager.update` between steps and while it waits.
+current round. `worker.round` calls `LeaseManager.update` between steps and while the worker waits.
 """
 
 from __future__ import annotations
@@ -56,8 +56,8 @@ class LeaseManager:
     """Holds one lease of this worker, and decides when to end it.
 
     Args:
-        presence: It must stay open for as long as the slot is held.
-        availability: The worker leaves when its owner pauses it, or its working hours end.
+        presence: The heartbeat, which must stay open for as long as the slot is held.
+        availability: The worker leaves during a pause, and when the working hours end.
         abandoning: When this is set, the worker gives up at once, whatever that costs.
         find_other_work: Returns the number of another job to switch to, or None.
 
@@ -126,7 +126,7 @@ class LeaseManager:
             log.info("Job %d: leaving slot %d: %s.", self.job.number, self.lease.id.slot, reason)
 
     def leave_if_turned_away(self) -> bool:
-        """Decide to leave if the verifier's status turns this lease away, and return whether it does."""
+        """Decide to leave if the verifier's status turns this lease away, and return whether the worker leaves."""
         verifier = find_verifier_status(self.job, self._presence.statuses)
         is_turned_away = verifier is not None and self.lease.id in verifier.status.turned_away
         if is_turned_away:
@@ -134,7 +134,7 @@ class LeaseManager:
         return is_turned_away
 
     def report_obstacle(self, error: str | None) -> None:
-        """Publish the error of a transfer that holds this worker up, so that the verifier checks it. None clears it."""
+        """Publish the error of a transfer that delays this worker, for the verifier to check. None clears the error."""
         self._presence.set("working", error or "")
 
     def excuse(self) -> None:
@@ -218,7 +218,7 @@ class LeaseManager:
     def release(self) -> None:
         """Leave the slot if it is still held. This waits for the minimum hold, unless the worker gives up.
 
-        The slot of a closed job is left too, because it would reserve the stake until the last record.
+        The slot of a closed job is left too, because the slot would reserve the stake until the last record.
         """
         while not self._has_left:
             try:
@@ -296,8 +296,8 @@ class LeaseManager:
 class TurnAwayWatch(BackgroundLoop):
     """A context manager whose thread releases a lease that the verifier turns away.
 
-    A newcomer cannot call `LeaseManager.update` while it loads the model or downloads the data. That can take longer
-    than the verifier waits before it drops the lease, which would burn the deposit.
+    A newcomer cannot call `LeaseManager.update` while loading the model or downloading the data. That can take longer
+    than the verifier waits before dropping the lease, which would burn the deposit.
 
     Args:
         seconds: The time between two looks at the verifier's status. A look needs no request.

@@ -1,8 +1,8 @@
 """A pipeline stage's link to its neighbours. Start at `PipelineSteps.run`.
 
 For each local step, the stage exchanges tensors with its neighbours through the relay, signs their digests, and waits
-until the step counts (`protocol.steps`). Only then does it apply the step. So all stages end the round with the same
-number of steps.
+until the step counts (`protocol.steps`). Only then does the stage apply the step. So all stages end the round with the
+same number of steps.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ _POLL_SECONDS: Final = 5.0
 """A request for a tensor waits this long at the relay."""
 _PAUSE_SECONDS: Final = 0.01
 _RESEND_SECONDS: Final = 3.0
-"""A stage that has to wait asks this often whether the relay still has its tensors."""
+"""A stage that has to wait asks this often whether the relay still has the stage's tensors."""
 
 
 def message_fields(job_id: str, plan: ReplicaPlan, stage: int) -> dict[str, Any]:
@@ -75,11 +75,11 @@ class PipelineSteps:
     Args:
         members: The lease of each stage.
         stop_at: The clock's time at which this stage must begin its upload.
-        is_leaving: Returns whether the worker wants to end the round early. It raises an error if the round is over.
+        is_leaving: Returns whether the worker wants to end the round early. Raises an error if the round is over.
         wait: Waits for a change in the session, and raises an error if the round is over.
 
     Attributes:
-        newest_counted: The digest of this stage's message about the last step that it has applied.
+        newest_counted: The digest of this stage's message about the last applied step.
     """
 
     def __init__(
@@ -109,7 +109,8 @@ class PipelineSteps:
     def run(self, weights: Tensor, steps: LocalSteps) -> Update | None:
         """Take the steps that count, and return their update, or None if no step counts.
 
-        A worker that has restarted begins again at the first step. It catches up if the relay still has the tensors.
+        A worker that has restarted begins again at the first step. The worker catches up if the relay still has the
+        tensors.
 
         Args:
             weights: The stage's trained weights: fp32, shape [N].
@@ -136,7 +137,7 @@ class PipelineSteps:
         return update.finish(with_secret=True) if update.num_steps else None
 
     def _run_step(self, batch: Batch) -> tuple[MicrobatchOutput, ...]:
-        """Run the passes of the current step, sign them, and return their outputs once the step counts."""
+        """Run the passes of the current step, sign their digests, and return the outputs once the step counts."""
         self._check()
         cursor = self._model.cursor = self._plan.cursor + self._step
         with RelayLink(
@@ -154,7 +155,7 @@ class PipelineSteps:
         return outputs
 
     def _check(self) -> None:
-        """Post a stop if it is time. Raise `_StoppedError` if the feed has a stop before the current step."""
+        """Post a stop if a stop is due. Raise `_StoppedError` if the feed has a stop before the current step."""
         counter = self._counter
         is_due = self._is_leaving() or self._session.participant.clock.now() >= self._stop_at
         counter.update()
@@ -198,7 +199,7 @@ class RelayLink(PipelineLink):
 
     Args:
         run, cursor: The step, as in `TensorKey`.
-        check: Is called after each pass. It raises an error to end the step.
+        check: A callback that runs after each pass, and raises an error to end the step.
         wait: Waits for a change in the session, and raises as `check` does.
     """
 
@@ -358,7 +359,7 @@ class RelayLink(PipelineLink):
         """Wait for a neighbour's tensor.
 
         A malformed tensor is treated as if it never arrived, and is asked for again. After a restart of the relay,
-        its sender can replace it, and the verifier would then blame this stage for the stall.
+        the sender can replace the tensor, and the verifier would then blame this stage for the stall.
         """
         config = self._config
         shape = boundary_shape(self._model, self._batch.microbatches[key.microbatch])

@@ -1,8 +1,8 @@
-"""Compare the steps that a worker has computed with those that the chain has paid, to limit its unpaid work.
+"""Compare the steps that a worker has computed with those that the chain has paid, to limit the unpaid work.
 
-A worker computes first, and a round record pays it later. The worker leaves a job that stalls, does not pay, or pays
-less for an hour than the worker's owner accepts. Its log shows the real hourly pay, and all work that went unpaid.
-A record only holds the pay, which `worker.held_pay` follows from there.
+A worker computes first, and a round record pays later. The worker leaves a job that stalls, does not pay, or pays
+less for an hour than the worker's owner accepts. The worker's log shows the real hourly pay, and all work that went
+unpaid. A record only holds the pay, which `worker.held_pay` follows from there.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _GRACE_SECONDS: Final = 600
 
 
 class JobNotWorthwhileError(JobUnavailableError):
-    """The job has stalled, does not pay this worker's steps, or pays too little for its time."""
+    """The job has stalled, does not pay this worker's steps, or pays too little for the worker's time."""
 
 
 class _Update(NamedTuple):
@@ -52,8 +52,8 @@ def describe_low_pay(hourly_pay: int, min_hourly_pay: int) -> str:
 class PayTracker:
     """The unpaid and the paid steps of one worker, from its claim of a slot until it leaves.
 
-    An update is unrecorded until a record ends its round. Then its steps are decided. A decided step is paid only if
-    the record lists it under `work`.
+    An update is unrecorded until a record ends the round. Then the update's steps are decided. A decided step is paid
+    only if the record lists the step under `work`.
 
     Args:
         price: The pay for a step, in base units.
@@ -96,7 +96,7 @@ class PayTracker:
         return sum(update.num_steps for update in self._unrecorded.values())
 
     def add_update(self, run: str, *, num_steps: int, seconds: float) -> None:
-        """Count the published update of a round, given by its `ReplicaPlan.run`, with the time that its steps took."""
+        """Count the published update of a round, given as `ReplicaPlan.run`, with the time that the steps took."""
         self._unrecorded[run] = _Update(num_steps, seconds)
         if not self._step_seconds:
             self._next_log_time = 0.0

@@ -1,7 +1,7 @@
 """The worker's side of a job's rounds. Start at `JobMember.train_round`, which `train_lease` repeats.
 
 1. A round record on the chain names the merged update of the previous round. Every worker takes the same step of the
-   outer optimizer with it, even a worker that is not on the roster, so that it is ready to take over.
+   outer optimizer with that update, even a worker that is not on the roster, so that it is ready to take over.
 2. Each replica on the roster takes as many local steps as let it deliver by the round's stated time. Each of its
    stages then publishes one update.
 3. The workers wait while the verifier checks and merges the updates, and sends the next record.
@@ -228,7 +228,7 @@ class JobMember:
         return began_at + spec.rounds.seconds - lead_seconds
 
     def _measure_delivery(self, current: Round) -> None:
-        """Wait for the upload, and keep its duration for the next round."""
+        """Wait for the upload, and keep the upload's duration for the next round."""
         try:
             current.wait_for_delivery()
         except RoundEndedError:  # The round has ended first, so the upload takes longer by an unknown amount.
@@ -332,7 +332,7 @@ class Round:
         return True
 
     def compute_update(self, weights: Tensor, batch: LocalSteps, *, stop_at: float) -> tuple[Update, ClaimDigests]:
-        """Take the local steps. Return their update, and the digests of its inputs and outputs.
+        """Take the local steps. Return the update, and the digests of the update's inputs and outputs.
 
         Args:
             weights: The stage's trained parameters: fp32, shape [N].
@@ -433,7 +433,7 @@ class Round:
                 self._obstacle = None
 
     def require_running(self) -> None:
-        """Raise RoundEndedError unless the newest plan still has this round, and the worker has work left in it."""
+        """Raise RoundEndedError unless the newest plan still has this round, and the worker has work left."""
         session, lease_manager = self._session, self._lease_manager
         snapshot = session.snapshot
         if snapshot.plan.find_replica(self._lease.id) != self._replica:
@@ -468,14 +468,14 @@ class Round:
         return feed.find_step_message(UpdateMessage, self._lease, plan.run, replica=plan.replica, cursor=plan.cursor)
 
     def _find_queued_update(self) -> Signed[UpdateMessage] | None:
-        """Return the update from the outbox. After an error, a round can restart before its upload."""
+        """Return the update from the outbox. After an error, a round can restart before the update is uploaded."""
         for signed in map(open_envelope, self._session.outbox.list_envelopes(self._replica.run)):
             if isinstance(signed.message, UpdateMessage):
                 return cast("Signed[UpdateMessage]", signed)
         return None
 
     def _resume_upload(self) -> Signed[UpdateMessage] | None:
-        """Queue and return the update, if an earlier process has signed it and its files are intact."""
+        """Queue and return the update, if an earlier process has signed the update and the files are intact."""
         try:
             signed = open_envelope(Envelope.from_bytes(self._update_file.read_bytes()))
         except (OSError, MalformedError):

@@ -1,7 +1,7 @@
-"""Find the slots that a worker would claim, and remember the jobs that it skips.
+"""Find the slots that a worker would claim, and remember the jobs that the worker skips.
 
 This module reads the chain and the coordinator, and `worker.job_selection` has the rules. Whenever the worker skips or
-leaves a job, it publishes the reason in a status, which the job's submitter sees.
+leaves a job, the worker publishes the reason in a status, which the job's submitter sees.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class JobSearch:
     Args:
         only_job, only_slot: The number of the only job or slot to take, or None for any.
         struck_jobs: `LeaseHistory.struck_jobs`, which may grow.
-        on_failure: It is called with a job and its error, before that job is skipped.
+        on_failure: A callback that gets a job and the job's error, before that job is skipped.
     """
 
     def __init__(
@@ -106,7 +106,7 @@ class JobSearch:
         )
 
     def note_claim(self, job: Job) -> None:
-        """Note that the worker holds a slot in this job, which replaces any reason that it gave for skipping it."""
+        """Note that the worker holds a slot in this job, which replaces any reason given for skipping the job."""
         self._next_job_id = None
         self._sent_reasons.pop(job.id, None)
         self._sentences.pop(job.id, None)
@@ -119,7 +119,7 @@ class JobSearch:
         """Read these jobs from the chain, and return a slot in each one that is worth claiming now.
 
         Args:
-            full_verifier: The verifier of the worker's own slot, if it has no room for its job.
+            full_verifier: The verifier of the worker's own slot, if that verifier has no room for the worker's job.
         """
         job_ids = [job_id for job_id in job_ids if not self._skipped.contains(job_id)]
         if not job_ids:
@@ -237,7 +237,7 @@ class JobSearch:
         return Candidate(job=job, spec=spec, slot=slot, opening=opening)
 
     def _is_wanted(self, job: Job) -> bool:
-        """Return whether `only_job` allows a job. It includes the successors of a pool's job."""
+        """Return whether `only_job` allows a job. The option includes the successors of a pool's job."""
         if self._only_job is None or self._only_job == job.number:
             return True
         chain = self._participant.chain

@@ -1,4 +1,4 @@
-"""The worker as a long-running program: it finds a job, loads its model, claims a slot, trains, and collects its pay.
+"""The worker as a long-running program: find a job, load the job's model, claim a slot, train, and collect the pay.
 
 `sentinel run worker` calls `serve`, which repeats `Worker.serve_best_job`. The training itself is in `worker.round`.
 """
@@ -83,7 +83,7 @@ class WorkerOptions:
 def serve(participant: Participant, options: WorkerOptions, trainer_class: type[StageTrainer] = StageTrainer) -> None:
     """Work for one job after another, until `participant.stopping` is set and the worker has left its slot.
 
-    During a pause and outside its working hours, it leaves its slot in the same way, and then only collects its pay.
+    During a pause and outside the working hours, the worker leaves in the same way, and then only collects pay.
 
     Args:
         trainer_class: The laboratory and the tests pass a subclass that cheats.
@@ -153,7 +153,7 @@ def _run_maintenance(worker: Worker, participant: Participant, heartbeat: Listin
 
 
 def _start_stop_timer(participant: Participant, options: WorkerOptions) -> threading.Event:
-    """Stop the program when its time is up. Return an event that is set when it has been stopping for too long."""
+    """Stop the program when the time is up. Return an event that is set when stopping has taken too long."""
     seconds = options.stop_seconds
     if seconds is None:
         seconds = participant.chain.deployment.stop_seconds
@@ -171,7 +171,7 @@ def _start_stop_timer(participant: Participant, options: WorkerOptions) -> threa
 
 
 class Worker:
-    """Takes one slot after another: prepares the trainer, claims the slot, trains in it, and leaves it.
+    """Takes one slot after another: prepares the trainer, claims the slot, trains, and leaves the slot.
 
     Args:
         abandoning: Ends the work in a slot at once when set, even at the cost of a drop.
@@ -279,7 +279,7 @@ class Worker:
             self._availability.report(is_idle=True)
 
     def close(self) -> None:
-        """End the process of the job for which this worker is prepared, which frees its memory."""
+        """End the process of the job for which this worker is prepared, which frees the process's memory."""
         if self._trainer is not None:
             self._trainer.process.close()
         self._trainer = None

@@ -1,4 +1,4 @@
-"""Bring a worker's stage to the job's newest record, from the state in its memory or on its disk if possible."""
+"""Bring a worker's stage to the job's newest record, from the state in memory or on the disk if possible."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class StageState:
         return state
 
     def _keep(self, state: Checkpoint, steps: int) -> None:
-        """Take a state that has this many of the job's steps, and keep it on the disk."""
+        """Take a state that has this many of the job's steps, and keep the state on the disk."""
         self._cached.state = state
         self._cached.steps = steps
         self._kept.write(self._session.job_id, self._model.stage, steps, parts=state.to_parts())
@@ -73,7 +73,7 @@ class StageState:
         return None if state is None else CachedState(state, steps=steps, is_from_disk=True)
 
     def _continue_earlier_job(self) -> CachedState | None:
-        """Return the job's starting state, if it follows from the kept state of the job that has produced it."""
+        """Return the job's starting state, if that state follows from the kept state of the earlier job."""
         session = self._session
         coordinator, market = session.participant.coordinator, session.participant.chain.market
         earlier = find_earlier_job(session.participant, session.job_id, session.spec)

@@ -1,4 +1,4 @@
-"""The stage that a worker trains, and the trials that it runs before it claims a slot."""
+"""The stage that a worker trains, and the trials that the worker runs before claiming a slot."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ _TRIAL_TOKENS: Final = 8
 
 
 class StageTrainer(RemoteStage):
-    """The worker's stage in its job's process. The laboratory and the tests derive cheats from it.
+    """The worker's stage in the job's process. The laboratory and the tests derive cheats from this class.
 
     Attributes:
-        cursor: The number of batches before the current step, or None in a trial. Only cheats read it.
+        cursor: The number of batches before the current step, or None in a trial. Only cheats read the cursor.
     """
 
     cursor: int | None = None
@@ -50,7 +50,7 @@ def require_trial_pass(model: Stage, config: TrainingConfig) -> None:
 
 
 def require_paying_step(model: Stage, spec: JobSpec, policy: JobPolicy, clock: Clock, *, price: int) -> None:
-    """Time a step on random tokens. The worker holds no slot yet, so a refusal costs it nothing, and blocks nobody.
+    """Time a step on random tokens. The worker holds no slot yet, so a refusal costs nothing, and blocks nobody.
 
     Args:
         price: The pay for a step, in base units.

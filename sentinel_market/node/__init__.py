@@ -6,5 +6,5 @@ Start at `participant.Participant`, which holds a program's key, connections, `c
 - `job` follows one job: its state on the chain, its messages and its checkpoints.
 - `process` computes in child processes, because the main process never builds a model.
 
-`background_loop` is the base of their threads.
+`background_loop` is the base of the background threads.
 """

@@ -10,7 +10,7 @@ from typing import Self
 class BackgroundLoop(ABC):
     """A context manager that runs `_run_until_closed` in a daemon thread.
 
-    On exit, it sets `_closed`, and also `_wake`, with which a subclass can end its pauses early.
+    On exit, the loop sets `_closed`, and also `_wake`, with which a subclass can end its pauses early.
 
     Args:
         exit_seconds: How long the exit waits for the thread's last request.

@@ -1,4 +1,4 @@
-"""The source of time of a worker or a verifier. Tests replace it, so that a timeout needs no waiting."""
+"""The source of time of a worker or a verifier. Tests replace the clock, so that a timeout needs no waiting."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ class Clock:
     """This machine's clocks. Times on the chain are block timestamps, and never come from here."""
 
     def now(self) -> float:
-        """Return monotonic seconds since an arbitrary start. They stand still while the machine is suspended."""
+        """Return monotonic seconds since an arbitrary start. The seconds stand still while the machine is suspended."""
         return time.monotonic()
 
     def wall_time(self) -> float:

@@ -47,13 +47,13 @@ class Participant:
     """A running worker or verifier, with its connections.
 
     Attributes:
-        key: The hot key. It signs messages and sends transactions for `account`.
+        key: The hot key. The key signs messages and sends transactions for `account`.
         account: The address that holds the stake and receives the pay.
         directory: The working directory, with one folder for each job.
-        devices: The devices on which the child processes of its jobs compute.
+        devices: The devices on which the child processes of the jobs compute.
         stopping: Requests a graceful shutdown when set.
-        pause_switch: The flag file with which its owner pauses it.
-        clock: The source of all its deadlines and durations.
+        pause_switch: The flag file with which the owner pauses the program.
+        clock: The source of all the program's deadlines and durations.
     """
 
     chain: ChainClient
@@ -86,7 +86,7 @@ def open_participant(settings: Settings, name: str, password: str, *, devices: D
     """Lock and decrypt the hot key of the identity `name`, and connect to the chain and the coordinator.
 
     Within the block, the first Ctrl-C or SIGTERM sets `stopping`, and a second one raises KeyboardInterrupt.
-    SIGHUP sets it too, unless it is ignored, as under `nohup`.
+    SIGHUP sets `stopping` too, unless that signal is ignored, as under `nohup`.
 
     Raises:
         UserError: The key, the password or the network is wrong, or the key is not registered on the chain.

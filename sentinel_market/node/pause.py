@@ -14,7 +14,7 @@ _IDLE: Final = b"idle\n"
 
 @dataclass(frozen=True)
 class PauseSwitch:
-    """A program is paused while this file exists. It writes `idle` into the file once it has no work left."""
+    """A program is paused while this file exists. The program writes `idle` into the file once no work is left."""
 
     path: Path
 

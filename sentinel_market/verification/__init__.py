@@ -1,6 +1,6 @@
 """The checks of a worker's steps. Nothing here signs, sends or stores anything.
 
-An update passes through these modules in this order. `verifier.rounds.tracker` and `verifier.audits` call them.
+An update passes through these modules in this order. `verifier.rounds.tracker` and `verifier.audits` call the modules.
 
 1. `claims` defines a `StepClaim`: the weights, the rows and the update that a worker has signed.
 2. `rules` refuses an update that is malformed or impossible.
@@ -10,7 +10,7 @@ An update passes through these modules in this order. `verifier.rounds.tracker` 
 6. `judge` rules on a report from its `evidence_folder`, and `cases` collects the outcome of each report.
 
 In the EMA check, `strikes` checks the tensors between stages by `boundary_metrics`, and `update_check` checks whole
-updates. `ema_curves` keeps their metrics for plots.
+updates. `ema_curves` keeps the metrics of both for plots.
 
 A passed audit leaves a proof (`proofs`), and `ledger` compares the proofs with the audits that the job's verifier owes.
 `qualifying` defines the step with which a new worker shows that its machine reproduces the compute class.

@@ -23,7 +23,7 @@ _COSINE_IQR: Final = 0.18
 
 
 def _compute_relative_mean(sample: Sample) -> Tensor | None:
-    """Return the mean element over the root mean square. It shows a constant bias, which the centered cosines miss."""
+    """Return the mean element over the root mean square. The ratio shows a constant bias, unlike centered cosines."""
     size = metrics.NORM.statistic(sample)
     return sample.mean.mean() / size if size else None
 

@@ -40,7 +40,7 @@ class Case:
 
     @property
     def outcome(self) -> Outcome:
-        """The status of the case. It is open until the first ruling, and while an upheld report awaits its slash."""
+        """The case's status. A case is open until the first ruling, and while an upheld report awaits its slash."""
         outcomes = {ruling.outcome for ruling in self.rulings}
         if self.slash is not None:
             return "slashed"

@@ -48,10 +48,10 @@ def _update_tensors(update: Update) -> dict[str, dict[str, Tensor]]:
 
 
 def digest_update(update: Update) -> str:
-    """Return one digest of an update and its losses, as 64 hex digits. It is the secret of the step's replay key.
+    """Return one digest of an update and its losses, as 64 hex digits. The step's replay key derives from this secret.
 
-    A worker that repeats a reported step publishes the true `ClaimDigests`, which must not reveal this digest. So it
-    hashes the tensors, and not their digests.
+    A worker that repeats a reported step publishes the true `ClaimDigests`, which must not reveal this digest. So this
+    function hashes the tensors, and not their digests.
     """
     return digest_tensors(merge_groups(_update_tensors(update)))
 
@@ -76,7 +76,7 @@ def digest_claim(
 
     Args:
         class_id: The id of the compute class in which the step is computed.
-        weights_digest: A cached `digest_weights(claim.weights)`, which saves hashing them again.
+        weights_digest: A cached `digest_weights(claim.weights)`, which saves hashing the weights again.
     """
     inputs = digest_inputs(model, claim.weights, claim.batch, config, weights_digest=weights_digest)
     outputs = {group: digest_tensors(tensors) for group, tensors in _update_tensors(claim.update).items()}
@@ -105,7 +105,7 @@ def digest_start(
     class_id: str,
     weights_digest: str | None = None,
 ) -> str:
-    """Return the digest of what a pipeline stage begins a round with: its settings, its weights and all rows.
+    """Return the digest of what a pipeline stage begins a round with: the settings, the weights and all rows.
 
     Args:
         class_id, weights_digest: As in `digest_claim`.

@@ -14,16 +14,17 @@ _RANGE: Final = 2**64
 
 
 def replaces_kept(secret: bytes, record: str, replica: int, *, new_steps: int, earlier_steps: int) -> bool:
-    """Return whether a pay period keeps its new update, which happens in `new_steps` of all its steps.
+    """Return whether a pay period keeps its new update, which happens in `new_steps` of the period's steps.
 
-    This is weighted reservoir sampling. All accounts of a replica share one coin, so they often keep the same update,
-    and one replay serves them all. Each replica of each record has a coin of its own, which a restart does not change.
+    This is weighted reservoir sampling. All accounts of a replica share one coin, so their periods often keep the same
+    update, and one replay serves all those periods. Each replica of each record has a coin of its own, which a restart
+    does not change.
 
     Args:
         secret: Random bytes that only the verifier knows.
         record: The digest of the record that has the update.
-        new_steps: The account's steps in that replica, summed over its stages. A draw for each stage would reuse the
-            coin, and so overpay a cheat.
+        new_steps: The account's steps in that replica, summed over the account's stages. A draw for each stage would
+            reuse the coin, and so overpay a cheat.
         earlier_steps: The steps of the period before this update.
 
     Raises:

@@ -1,4 +1,4 @@
-"""The recent metrics of the EMA check, for the plots on the web page. No decision depends on them."""
+"""The recent metrics of the EMA check, for the plots on the web page. No decision depends on the curves."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class _Point(NamedTuple):
 
     @property
     def clearance(self) -> float:
-        """The distance to the nearer threshold. It is negative outside the thresholds."""
+        """The distance to the nearer threshold. The distance is negative outside the thresholds."""
         above_lower = math.inf if self.lower is None else self.value - self.lower
         below_upper = math.inf if self.upper is None else self.upper - self.value
         return min(above_lower, below_upper)
@@ -67,7 +67,7 @@ class Curves:
         self._first_cursor = 0
 
     def begin_round(self) -> None:
-        """Leave the points so far out of `list_round`. The history of a flag still has them."""
+        """Leave the points so far out of `list_round`. The history of a flag still has those points."""
         self._this_round.clear()
         self._flagged.clear()
 
@@ -118,8 +118,8 @@ def summarize_workers(
 ) -> tuple[WorkerCheck, ...]:
     """Return the strikes and the curves of each worker that has either, from its `Curves.list_round`.
 
-    The curves share MAX_EMA_POINTS points, but each gets at least one. Where a point stands for several steps, it is
-    the one nearest to its thresholds.
+    The curves share MAX_EMA_POINTS points, but each gets at least one. Where a point stands for several steps, the
+    point is the one nearest to its thresholds.
     """
     num_curves = sum(len(curves) for curves in rounds.values())
     num_points = max(1, MAX_EMA_POINTS // max(1, num_curves))

@@ -57,8 +57,8 @@ def describe_event(kind: str, account: str | None, *, amount: int = 0, reason: s
     Args:
         kind: The kind of a contract's event, a `Trigger`, the outcome of a ruling, or another key of `_SENTENCES`.
         account: The address of the party that the event is about.
-        amount: The money that the event moves, in base units. For a drop, it is the burnt deposit.
-        reason: A verifier's own words. They are untrusted, so the caller must escape the sentence.
+        amount: The money that the event moves, in base units. For a drop, the amount is the burnt deposit.
+        reason: A verifier's own words. The words are untrusted, so the caller must escape the sentence.
         **fields: The `slot`, `steps`, `worker` or `transaction`, if the sentence names them.
     """
     sentence = _SENTENCES[kind].format(account=account, amount=show_amount(amount), **fields)
@@ -70,7 +70,7 @@ def describe_event(kind: str, account: str | None, *, amount: int = 0, reason: s
 
 
 def describe_finding(finding: Finding, worker: str) -> list[str]:
-    """Return two sentences: why the verifier checked this worker's step, and what it found."""
+    """Return two sentences: why the verifier checked this worker's step, and what the verifier found."""
     return [
         describe_event(finding.trigger, worker, reason=finding.details),
         describe_event("finding", worker, reason=finding.reason),

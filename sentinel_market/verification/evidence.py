@@ -1,4 +1,4 @@
-"""The evidence of a step as one safetensors file, with which anybody in the worker's compute class can replay it.
+"""The evidence of a step as one safetensors file, with which anybody in the worker's compute class can replay the step.
 
 A qualifying step has its own tensors. A reported step has the inputs of the whole replica, and the worker's messages.
 """
@@ -35,7 +35,7 @@ def encode_evidence(claim: StepClaim) -> Blob:
 
 
 def decode_evidence(data: Blob, model: Stage, config: TrainingConfig) -> StepClaim:
-    """Parse the untrusted result of `encode_evidence`. It may not be larger than one update of this job.
+    """Parse the untrusted result of `encode_evidence`. The file may not be larger than one update of this job.
 
     Raises:
         MalformedError: The data is not the evidence of a well-formed step claim.
@@ -71,7 +71,7 @@ def encode_replica_evidence(weights: Sequence[Tensor], batch: LocalSteps, envelo
 def decode_replica_evidence(
     data: Blob, stages: Sequence[Stage], config: TrainingConfig
 ) -> tuple[list[Tensor], LocalSteps, list[Envelope]]:
-    """Parse the untrusted result of `encode_replica_evidence`. The caller must bound its size, and open the messages.
+    """Parse the untrusted result of `encode_replica_evidence`. The caller must bound the size, and open the messages.
 
     Raises:
         MalformedError: The data does not hold the weights and rows of this job.

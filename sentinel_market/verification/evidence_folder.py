@@ -1,6 +1,6 @@
 """The folder that holds the evidence of a case.
 
-Anybody who has the base model and the worker's compute class can judge it, without a chain or a coordinator.
+Anybody who has the base model and the worker's compute class can judge the case, without a chain or a coordinator.
 
 | file | content |
 |---|---|
@@ -8,7 +8,7 @@ Anybody who has the base model and the worker's compute class can judge it, with
 | job.json | the job file |
 | index.json | the worker's two signed messages, and the digests of their tensors |
 | qualifying-step.safetensors | the weights, inputs and outputs of a step that the worker has computed correctly |
-| false-step.safetensors | the inputs of the reported round, and the worker's earlier messages in it |
+| false-step.safetensors | the inputs of the reported round, and the worker's earlier messages in that round |
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class CaseFile(JsonModel):
 
 
 def read_file(path: Path, max_bytes: int, digest: str | None = None) -> Blob:
-    """Read a file of an evidence folder. Raises ConfigError if it is missing, too large or has another digest."""
+    """Read a file of an evidence folder. Raises ConfigError if the file is missing, too large or has another digest."""
     if not path.is_file() or path.stat().st_size > max_bytes:
         raise ConfigError(f"{path} is missing or too large; pull the evidence again")
     data = read_mapped(path)

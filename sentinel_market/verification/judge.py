@@ -70,7 +70,7 @@ OpenStages = Callable[[JobSpec], AbstractContextManager[Sequence[Stage]]]
 
 
 def judge_evidence(folder: Path, open_stages: OpenStages) -> Ruling:
-    """Rule on a report. It calls `open_stages` at most once.
+    """Rule on a report. `open_stages` is called at most once.
 
     Raises:
         SentinelError, OSError: A file is damaged, or this machine lacks the worker's compute class or cannot compute
@@ -137,8 +137,8 @@ def _replay_false_step(
 ) -> Replay:
     """Replay the accused worker's replica up to the reported message.
 
-    The worker's messages bind its own weights and all its inputs. So the reporter gains nothing by giving the other
-    stages false weights: the replay would then feed the accused stage other inputs than it has signed.
+    The worker's messages bind the weights and all inputs of its stage. So the reporter gains nothing by giving the
+    other stages false weights: the replay would then feed the accused stage other inputs than the signed ones.
 
     Raises:
         MalformedError: The evidence is not what the worker has signed.
@@ -168,7 +168,7 @@ def _open_chain(envelopes: Sequence[Envelope], report: Report) -> tuple[list[Loc
     """Return the accused worker's messages about its local steps, and the update with which they end, if any.
 
     Raises:
-        MalformedError: A message is not the worker's, or does not name the message before it.
+        MalformedError: A message is not the worker's, or does not name the previous message.
     """
     steps = []
     update = None

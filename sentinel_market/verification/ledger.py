@@ -3,10 +3,10 @@
 The submitter, the coordinator and `sentinel model verify` all count with an `AuditLedger`. The verifier owes:
 
 - with `--audit all`, a proof of each recorded update;
-- otherwise, a proof of another recorded update of an account for each settlement that has released its pay.
+- otherwise, a proof of another recorded update of an account for each settlement that has released the account's pay.
 
-An update without a gradient has no audit key, and is *exempt*. The verifier names it in an `AuditMessage` without a
-signature.
+An update without a gradient has no audit key, and is *exempt*. The verifier names that update in an `AuditMessage`
+without a signature.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class AuditLedger:
         self._exempt: set[_UpdateId] = set()
 
     def add_record(self, record: RoundRecord | Round) -> None:
-        """Add the job's next record, beginning with its acceptance."""
+        """Add the job's next record, beginning with the acceptance."""
         self._num_records += 1
         for work in record.work:
             if work.newest_update != NO_UPDATE:  # Otherwise there is nothing to prove.

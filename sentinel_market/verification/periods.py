@@ -4,7 +4,7 @@ A *pay period* is an account's recorded steps since its last period was closed. 
 secret, with a probability that is proportional to the update's steps. The replay of that update decides the pay for
 all steps of the period. So a cheat expects the pay for its true steps alone, whenever a period is closed.
 
-Only the job's verifier knows the periods. This module has their rules, without any I/O.
+Only the job's verifier knows the periods. This module has the periods' rules, without any I/O.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ class RecordedUpdate(JsonModel):
 
     Attributes:
         round: The number of the record, counted from 1.
-        digest: The digest of its first stage's update, or of another of its messages if that stage has none. By this
+        digest: The digest of the first stage's update or, if that stage has none, of another message. By this
             digest, the verifier finds the inputs of the replay.
         steps: The steps of each stage.
         workers, accounts: The lease and the account of each stage.
-        is_merged: Whether the update has entered the model. Otherwise the loss check or strikes have kept it out.
+        is_merged: Whether the update has entered the model. The loss check or strikes can keep an update out.
         missing: The stages that have delivered no update.
     """
 
@@ -48,12 +48,12 @@ class RecordedUpdate(JsonModel):
 
     @property
     def merged_round(self) -> int:
-        """The number of the record if it has merged the update, and otherwise 0."""
+        """The number of the record if that record has merged the update, and otherwise 0."""
         return self.round if self.is_merged else 0
 
 
 class PayPeriod(JsonModel):
-    """Some held steps of one account, and the update whose replay decides them.
+    """Some held steps of one account, and the update whose replay decides those steps.
 
     `kept` is usually drawn. After a failed replay, all held steps of the blamed account become one closed period that
     keeps the false update. A closed period without steps only carries an outcome to the chain.
@@ -61,7 +61,8 @@ class PayPeriod(JsonModel):
     Attributes:
         opened_at: The block time at which the verifier has read the period's first record.
         first_merged_round: As in `Settlement`.
-        is_forfeited: Whether the account has delivered no update for these steps. They are never drawn or released.
+        is_forfeited: Whether the account has delivered no update for these steps, which are then never drawn or
+            released.
     """
 
     account: str
@@ -103,7 +104,7 @@ def list_due(periods: Collection[PayPeriod], job: Job, *, num_audits: int) -> li
     """Return the open periods that are due for their replays.
 
     A period is due once it has one in `num_audits` of the steps that a slot does in the whole job, unless `num_audits`
-    is 0. It is also due after three days, when its account has no slot, and at the job's end.
+    is 0. A period is also due after three days, when the account has no slot, and at the job's end.
     """
     slot_steps = math.ceil(job.terms.steps / job.terms.replicas)
     holders = {lease.worker for lease in job.holders.values()}
@@ -126,7 +127,7 @@ def find_turned_away(
 ) -> set[LeaseId]:
     """Return the new leases that must leave: those of struck accounts, and of new ones while too many periods are open.
 
-    Each open period keeps an update and its weights on the verifier's disk, so their number needs a bound.
+    Each open period keeps an update and its weights on the verifier's disk, so the number of periods needs a bound.
 
     Args:
         struck: The accounts whose strikes await a replay. Each keeps an update too.
@@ -170,7 +171,7 @@ class TimeShares:
         self._owed_to_shortest = 0.0  # The seconds that the shortest periods get before the next longest period.
 
     def choose(self, waiting: Collection[Queue]) -> Queue:
-        """Return the waiting queue whose turn it is. Neither flags nor periods save up time while they have no work.
+        """Return the waiting queue that is next. Neither flags nor periods save up time while they have no work.
 
         Args:
             waiting: The queues with work. Those from `find_next_periods` are always there together.

@@ -1,8 +1,8 @@
-"""The qualifying step, as workers, verifiers and judges share it. `verifier.court.qualifying` explains its purpose.
+"""The qualifying step, shared by workers, verifiers and judges. `verifier.court.qualifying` gives the purpose.
 
-It is one step from the initial weights on the first batch, and is neither merged nor paid. All workers of a stage
-compute the same step, so a verifier replays it once in a job, and a newcomer sends only its digests. A newcomer that
-copies another's digests gains nothing but the risk of a slash.
+The qualifying step is one step from the initial weights on the first batch, and is neither merged nor paid. All workers
+of a stage compute the same step, so a verifier replays the step once in a job, and a newcomer sends only digests. A
+newcomer that copies another's digests gains nothing but the risk of a slash.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Replay a replica's local steps through all its stages, and find the first signed digest that is false.
 
-The replay needs the round's weights and rows, and the signed messages. It needs no tensor that a worker has sent.
+The replay needs the round's weights and rows, and the signed messages. No tensor that a worker has sent is needed.
 Digests are compared in causal order: step by step, the activations from the first stage on and then the gradients from
 the last stage on, and the updates at the end. So an output is blamed only if all earlier inputs were true.
 The verifier passes the messages of all stages. A judge passes those of the accused worker alone.
@@ -48,8 +48,8 @@ class ReplicaClaim:
         weights: The trained weights of each stage at the start of the round: fp32, shape [N].
         batch: The rows of all steps that the round has allowed.
         num_steps: The steps to replay.
-        steps: By stage, its message about each of those steps. A replica of one stage has none.
-        updates: By stage, its update, if it has delivered one.
+        steps: By stage, the stage's message about each of those steps. A replica of one stage has none.
+        updates: By stage, the update, if the stage has delivered one.
     """
 
     class_id: str
@@ -83,7 +83,7 @@ class Replay:
     Attributes:
         false_outputs: The first false tensor. If all tensors are true, each false update.
         true_updates: The replayed updates that equal the signed ones, by stage. Only their secrets are kept.
-        result: A secret digest of the replay, if it has reached its end.
+        result: A secret digest of the replay, if the replay has finished.
     """
 
     false_outputs: Sequence[FalseOutput] = ()
@@ -111,13 +111,13 @@ def replay_replica(
     after_local_step: StepCallback = lambda _: None,
     on_step: Callable[[StepTensors], None] = lambda _: None,
 ) -> Replay:
-    """Compute a replica's steps, and compare each digest that its workers have signed, with no tolerance.
+    """Compute a replica's steps, and compare each digest that the replica's workers have signed, with no tolerance.
 
     Args:
         on_step: Gets the true tensors of each step.
 
     Raises:
-        MalformedError: The claim blames nobody. Its messages are about other weights, rows or inputs than the replay
+        MalformedError: The claim blames nobody. The messages are about other weights, rows or inputs than the replay
             has, or the replay gives NaN or Inf in a computation that no message names.
     """
     _require_signed_start(stages, claim, config)

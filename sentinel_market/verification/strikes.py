@@ -1,8 +1,8 @@
 """The EMA check of the tensors between a pipeline's stages, and the strikes that follow. Start at `StrikeCheck`.
 
 Each replica has its own `sentinel_detector.Detector`, because with shared baselines a cheat that runs ahead could bend
-them until honest workers are struck. A detector knows a sender only by its stage, so the baselines outlive the workers.
-The strikes are counted here, for each lease.
+the baselines until honest workers are struck. A detector knows a sender only by its stage, so the baselines outlive the
+workers. The strikes are counted here, for each lease.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ _TENSOR_NAMES: Final = {"forward": "activation", "backward": "input_gradient"}
 _DIGEST_BYTES: Final = 32
 
 Members = tuple[LeaseId, ...]
-"""The workers of a replica, by stage. They identify it, because an intact replica can move to another index."""
+"""The workers of a replica, by stage. The workers identify a replica, whose index can change between rounds."""
 
 
 @dataclass(frozen=True)
@@ -81,7 +81,7 @@ class Outlier:
 
 
 class _Boundaries:
-    """Decodes a job's tensors for a detector. It never changes, so any thread may use it."""
+    """Decodes a job's tensors for a detector. The object never changes, and so is thread-safe."""
 
     def __init__(self, last_stage: Stage, config: TrainingConfig) -> None:
         self._config = config
@@ -135,7 +135,7 @@ def _make_detector() -> Detector:
 
 
 class Learner:
-    """Collects baselines from the true tensors of a replay. It shares no state, so the replay's thread may use it."""
+    """Collects baselines from the true tensors of a replay. A learner shares no state, so any thread may use one."""
 
     def __init__(self, boundaries: _Boundaries) -> None:
         self._boundaries = boundaries
@@ -192,7 +192,7 @@ class _Strikes:
 
 
 class StrikeCheck:
-    """The baselines and the strikes of one job with at least two stages. One thread at a time may use it.
+    """The baselines and the strikes of one job with at least two stages. The class is not thread-safe.
 
     Raises:
         ConfigError: The base model is missing.
@@ -208,7 +208,7 @@ class StrikeCheck:
         """Give each replica its baselines for a round, and start the round's curves. A second call keeps the baselines.
 
         A replica that was merged keeps its baselines. Any other copies those of a random merged replica, or without
-        one, those of the replica with which it shares the most workers.
+        one, those of the replica that has the most workers in common.
 
         A strike-out uses up a worker's strikes. Such a worker can keep its lease if a neighbour has lied.
 
@@ -235,7 +235,7 @@ class StrikeCheck:
         return sorted(secrets.SystemRandom().sample(range(count), math.ceil(count / _MICROBATCHES_PER_READ)))
 
     def observe(self, members: Members, cursor: int, tensors: BoundaryTensors, last_weights: Tensor) -> Outlier | None:
-        """Check one microbatch of a counted step, and count a strike against the sender of its first outlier.
+        """Check one microbatch of a counted step, and count a strike against the sender of the first outlier.
 
         Args:
             members: One of the replicas of `begin_round`.
@@ -272,7 +272,7 @@ class StrikeCheck:
     def pass_replay(self, members: Members, learner: Learner) -> None:
         """Clear the strikes of a replica whose replay has passed, and rebuild the baselines of its successor.
 
-        A successor that was merged meanwhile keeps its baselines, because they fit and are newer.
+        A successor that was merged meanwhile keeps its baselines, which fit and are newer.
         """
         for strikes in filter(None, map(self._find_strikes, members)):
             del self._strikes[strikes.worker.slot]

@@ -37,7 +37,7 @@ class UnauditedSteps:
         )
 
     def describe(self, job_number: int, spec: JobSpec) -> str:
-        """Return the warning for the submitter. It names the steps, and a checkpoint without them if one may exist."""
+        """Return the warning for the submitter. The text names the steps, and any checkpoint that may lack them."""
         warning = self.describe_risk(spec)
         if not spec.rounds.keep_history:  # `describe_job_doubts` names a checkpoint that is kept.
             return warning

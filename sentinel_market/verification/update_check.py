@@ -92,7 +92,7 @@ class UpdateResult:
 
 
 class UpdateCheck:
-    """The baselines of each stage's pseudo-gradients, which all replicas of a job share. One thread may use it."""
+    """The baselines of each stage's pseudo-gradients, which all replicas of a job share. Use from one thread."""
 
     def __init__(self, num_replicas: int = 1) -> None:
         self._detector = Detector(
@@ -120,7 +120,7 @@ class UpdateCheck:
         steps: int,
         step_losses: Tensor | None,
     ) -> UpdateResult:
-        """Check a valid pseudo-gradient of at least one step. Without a flag, it enters the baselines at once.
+        """Check a valid pseudo-gradient of at least one step. An unflagged one enters the baselines at once.
 
         Args:
             cursor: The update's place in the curves.

@@ -9,7 +9,7 @@
 | `damage` | decides whether the job itself is at fault when most steps are left out |
 | `ema` | keeps the EMA checks from round to round |
 | `spool` | keeps a round's blobs, and the inputs of later replays, on the disk |
-| `replays` | rebuilds a recorded update from the disk, and replays it in turns with the loop |
-| `replica` | replays a replica, and finds its false output |
+| `replays` | rebuilds a recorded update from the disk, and replays the update in turns with the loop |
+| `replica` | replays a replica, and finds the replica's false output |
 | `proofs` | publishes the proof of each audit |
 """

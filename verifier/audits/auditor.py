@@ -1,9 +1,9 @@
-"""The audits, which run behind a job's records and decide its held pay. Read `Auditor` from top to bottom.
+"""The audits, which run behind a job's records and decide the held pay. Read `Auditor` from top to bottom.
 
-1. A record holds the pay of a round's updates. Each account's pay period keeps one of its updates (`follow`).
+1. A record holds the pay of a round's updates. Each account's pay period keeps one of the account's updates (`follow`).
 2. While the workers compute the next rounds, each of the verifier's devices replays one kept update (`advance`).
 3. A pass gives a *proof* of the replay, and a *settlement* that releases the pay of each period that keeps the update.
-   A failure freezes all held pay of the account that it blames, and gives a *report* that asks the court to slash.
+   A failure freezes all held pay of the blamed account, and gives a *report* that asks the court to slash.
 4. The next record drops that account's worker (`findings`).
 
 Whatever goes wrong here, the pay only stays held.
@@ -64,7 +64,7 @@ from verifier.device import ReplayDevice
 log = logging.getLogger(__name__)
 
 _MAX_CRASHES: Final = 2
-"""An audit is given up when the job's process has failed this often in it."""
+"""An audit is given up when the job's process has failed this often during the audit."""
 _MACHINE_ERRORS: Final = (DeviceError, DiskError, FatalError, JobUnavailableError, OSError, StoppedError)
 
 
@@ -76,7 +76,7 @@ class _Result:
 
 @dataclass(kw_only=True)
 class _Replay:
-    """A running audit. Its time so far, until `charged_at`, has been counted against `queue`, if it has one."""
+    """A running audit. The time until `charged_at` has been counted against `queue`, if there is a queue."""
 
     audit: Audit
     result: Future[_Result]
@@ -86,10 +86,10 @@ class _Replay:
 
 
 class Auditor:
-    """The audits after one job's records. Only the loop's thread may use it, and must close it.
+    """The audits after one job's records. Only the loop's thread may use the auditor, and must close it.
 
     Attributes:
-        turned_away: The new leases that are asked to leave, because too many pay periods were open when they came,
+        turned_away: The new leases that are asked to leave, because too many pay periods were open at their claims,
             or because their accounts were struck.
     """
 
@@ -144,7 +144,7 @@ class Auditor:
         )
 
     def add_strike_out(self, update: RecordedUpdate, suspicion: Suspicion) -> None:
-        """Keep a struck replica for its replay, which follows the next record. Call this before that is published."""
+        """Keep a struck replica for a replay after the next record. Call this before that record is published."""
         self._periods.add_strike_out(StrikeOut(update=update, **vars(suspicion)))
 
     @property
@@ -159,7 +159,7 @@ class Auditor:
 
     @property
     def is_deciding_damage(self) -> bool:
-        """Whether replays will show if the job is damaged. The next record waits for them, as it may be the last."""
+        """Whether replays will show if the job is damaged. The next record, which may be the last, waits for them."""
         return bool(self._damage.list_undecided())
 
     def find_damage(self, job: Job) -> Reason | None:
@@ -261,7 +261,7 @@ class Auditor:
             )
 
     def _choose_audit(self, job: Job) -> tuple[Audit, Queue | None] | None:
-        """Return the next audit and the queue whose time it takes, or None if no audit is due."""
+        """Return the next audit and the queue whose time the audit takes, or None if no audit is due."""
         # These come first: the next record waits for the suspects, and a closed period's replay was interrupted.
         urgent = [Audit(suspect, Trigger.LEFT_OUT) for suspect in self._damage.list_undecided()]
         urgent += [Audit(period.kept, Trigger.RANDOM_AUDIT) for period in self._periods.undecided.values()]
@@ -324,7 +324,7 @@ class Auditor:
     # 3. Act on the result.
 
     def _finish(self, audit: Audit, result: _Result, job: Job) -> None:
-        """Fail the accounts that the replay blames, and decide the other periods that keep its update."""
+        """Fail the accounts that the replay blames, and decide the other periods that keep the replayed update."""
         was_damaged = self._damage.reason is not None
         for failed in result.failures:
             self._blame(audit, failed, job)
@@ -341,7 +341,7 @@ class Auditor:
             self._periods.mark_damaged(audit.update, job)
 
     def _learn(self, audit: Audit, learner: Learner | None) -> None:
-        """Tell the EMA check that what it has flagged was true."""
+        """Tell the EMA check that the flagged values were true."""
         checks = self._ema_checks
         for flagged in audit.flagged:
             checks.updates.learn(flagged)
@@ -362,7 +362,7 @@ class Auditor:
         return "", None
 
     def _blame(self, audit: Audit, failed: FailedAudit, job: Job) -> None:
-        """Report the worker with a false claim, and fail all held steps of its account."""
+        """Report the worker with a false claim, and fail all held steps of the worker's account."""
         message = failed.claim.signed.message
         lease = self._session.participant.chain.market.get_lease(job.id, message.worker, block=job.block)
         details, ema = self._explain(audit, failed)

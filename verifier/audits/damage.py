@@ -1,4 +1,4 @@
-"""Decide whether a job is *damaged*, which means that true steps no longer train its model.
+"""Decide whether a job is *damaged*, which means that true steps no longer train the job's model.
 
 The merge leaves out the updates that fail the loss check. That alone ends no job, because vandals can cause it. But if
 most steps are left out in three rounds in a row, and the most harmful update of each round is true, then the job itself
@@ -50,7 +50,7 @@ class DamageCheck:
             self.suspects = _SuspectsFile.from_bytes(self._file.read_bytes()).suspects
 
     def add_round(self, recorded: RecordedRound) -> None:
-        """Count a record. One without work neither continues a streak nor ends it."""
+        """Count a record. One without work neither continues nor ends a streak."""
         updates, left_out = recorded.updates, recorded.left_out
         if not updates:
             return

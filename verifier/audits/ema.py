@@ -1,4 +1,4 @@
-"""The EMA checks of a job, which outlive its rounds and the verifier's process."""
+"""The EMA checks of a job, which outlive the job's rounds and the verifier's process."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class EmaChecks:
     """The check of the tensors between stages, whose flags are strikes, and the check of whole updates.
 
     Attributes:
-        strikes: The check of the tensors. Only a job of several stages has it.
+        strikes: The check of the tensors. Only a job of several stages has this check.
         flagged_updates: This round's flags on whole updates, by the digest of the replica's `RecordedUpdate`.
         merged: The replicas that the newest record has merged. A restart forgets them.
     """
@@ -43,7 +43,7 @@ class EmaChecks:
                 log.warning("Job %d: %s, so the check warms up again.", session.snapshot.job.number, error)
 
     def begin_round(self, plan: RoundPlan) -> None:
-        """Give each replica its baselines, and save them."""
+        """Give each replica its baselines, and save the baselines."""
         self.updates.begin_round()
         self.flagged_updates.clear()
         if self.strikes is not None and plan.replicas:

@@ -1,8 +1,8 @@
 """Choose which suspicious updates of the newest record to replay, for `verifier.audits.auditor`.
 
-A *flag* finds a cheat long before its pay period is due. A record gives at most two: the left-out update that has
-raised the loss most, and one of the updates that the EMA check found unusual. A flag lapses at the next record with
-work, unless its replay has begun. The flag of a struck replica never lapses, and is a `period_store.StrikeOut`.
+A *flag* finds a cheat long before the cheat's pay period is due. A record gives at most two: the left-out update that
+has raised the loss most, and one of the updates that the EMA check found unusual. A flag lapses at the next record with
+work, unless the flag's replay has begun. The flag of a struck replica never lapses, and is a `period_store.StrikeOut`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Keep a job's pay periods on the disk, in step with the chain. `verification.periods` has their rules.
 
-A period is *open* while it takes new steps. It is *closed* before its replay, and gets the number of its settlement.
-The period is deleted once the chain has that number. Outcomes are not stored, so a restart repeats the replays of the
-closed periods. The secret and the kept updates stay the same, so no restart gives a cheat a second draw.
+A period is *open* while it takes new steps. A period is *closed* before its replay, and gets the number of its
+settlement. The period is deleted once the chain has that number. Outcomes are not stored, so a restart repeats the
+replays of the closed periods. The secret and the kept updates stay the same, so no restart gives a cheat a second draw.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 
 
 class StrikeOut(JsonModel):
-    """A replica that the verifier has stopped and kept out of the merge. It is a flag that never lapses.
+    """A replica that the verifier has stopped and kept out of the merge. A strike-out is a flag that never lapses.
 
     Attributes:
         stage, trigger, details, ema: As in `Suspicion`.
@@ -44,7 +44,7 @@ class StrikeOut(JsonModel):
 
     @property
     def account(self) -> str:
-        """The struck account. Until the replay has ended, none of its pay is released, and it cannot return."""
+        """The struck account. Until the replay has ended, the account gets no pay released, and cannot return."""
         return self.update.accounts[self.stage]
 
 
@@ -82,10 +82,10 @@ class RecordedRound(JsonModel):
 
 
 class PeriodStore:
-    """The pay periods of one job. Each change is on the disk before its method returns.
+    """The pay periods of one job. Each change is on the disk before the method returns.
 
-    Steps that were recorded before the file was made, or whose update is not on the disk, have missed the draw. They
-    are in no period, so the verifier never releases their pay.
+    Steps that were recorded before the file was made, or whose update is not on the disk, have missed the draw. Such
+    steps are in no period, so the verifier never releases their pay.
     """
 
     def __init__(self, session: JobSession, checkpoints: CheckpointManager) -> None:
@@ -123,7 +123,7 @@ class PeriodStore:
 
     @property
     def barred(self) -> Sequence[str]:
-        """The struck accounts that a replay has blamed. Without a bar, they could lie again until their slash."""
+        """The struck accounts that a replay has blamed. Without a bar, a cheat could lie again until its slash."""
         return self._saved.barred
 
     @property
@@ -138,7 +138,7 @@ class PeriodStore:
         return kept + [strike_out.update for strike_out in self.strike_outs]
 
     def list_settlements(self) -> list[Settlement]:
-        """Return the settlements of the decided periods, which the chain lacked when it was last read.
+        """Return the settlements of the decided periods, which the chain lacked at the last read.
 
         Passes come last, so that no transaction makes the job's verdict final before a failure is on the chain.
         The passes of a struck account wait.
@@ -160,7 +160,7 @@ class PeriodStore:
         return sorted(settlements, key=lambda settlement: settlement.outcome is Outcome.PASSED)
 
     def delete(self) -> None:
-        """Delete the file. While it exists, an ended job's folder is kept."""
+        """Delete the file. While the file exists, an ended job's folder is kept."""
         self._file.unlink(missing_ok=True)
 
     # Follow the chain.
@@ -253,7 +253,7 @@ class PeriodStore:
         return RecordedRound(record=record, updates=tuple(updates.values()), left_out=harmful)
 
     def _find_left_out(self, record: RoundRecord) -> tuple[Sequence[int], Sequence[int]]:
-        """Return `left_out` and `struck` of a record's message. Both are empty if the feed has lost it."""
+        """Return `left_out` and `struck` of a record's message. Both are empty if the feed has lost the message."""
         for signed in self._session.feed.messages(RoundMessage):
             if signed.signer == self._session.participant.key.address and signed.message.record == record:
                 return signed.message.left_out, signed.message.struck
@@ -262,7 +262,7 @@ class PeriodStore:
     # Close and decide.
 
     def add_strike_out(self, strike_out: StrikeOut) -> None:
-        """Keep a struck replica until `remove_strike_out`. Call this before its record is published."""
+        """Keep a struck replica until `remove_strike_out`. Call this before the next record is published."""
         keep_inputs(self._session, strike_out.update.digest, self._checkpoints)
         others = [other for other in self.strike_outs if other.update.digest != strike_out.update.digest]
         self._save(strike_outs=(*others, strike_out))
@@ -288,13 +288,13 @@ class PeriodStore:
                 self._outcomes[number] = Outcome.SPOILED
 
     def close(self, update: RecordedUpdate) -> None:
-        """Close all periods that keep an update. Call this before its replay, so that later steps start new periods."""
+        """Close all periods that keep an update. Call this before the replay, so later steps start new periods."""
         closing = [period for period in self._saved.open.values() if period.kept == update]
         if closing:
             self._save_closed(closing, self._saved.closed)
 
     def decide(self, update: RecordedUpdate, outcome: Outcome) -> None:
-        """Give the result of a replay to the undecided periods that keep its update."""
+        """Give the result of a replay to the undecided periods that keep the replayed update."""
         for number, period in self.undecided.items():
             if period.kept == update:
                 self._outcomes[number] = outcome
@@ -304,7 +304,7 @@ class PeriodStore:
 
         Args:
             job: The job whose records and settlements this store has last taken in.
-            finding: The reason to drop the worker, or None if it is dropped already.
+            finding: The reason to drop the worker, or None if the worker is dropped already.
 
         Raises:
             RecoverableError: The chain does not answer.

@@ -1,7 +1,7 @@
 """Publish the proofs of a verifier's audits. `sentinel_market.verification.proofs` says what a proof is.
 
-The outbox sends in order, so a proof reaches the coordinator before the record or the settlement that it justifies.
-A proof cannot be made again once the round's weights are gone, so each proof stays on the disk until the job ends.
+The outbox sends in order, so a proof reaches the coordinator before the record or the settlement that relies on the
+proof. A proof cannot be made again without the round's weights, so each proof stays on the disk until the job ends.
 """
 
 from __future__ import annotations

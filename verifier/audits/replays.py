@@ -1,6 +1,6 @@
 """Replay an update after its round is over, for `verifier.audits.auditor`.
 
-The verifier's loop reads the claims from its disk. `replay_local_steps` then runs in another thread, so that
+The verifier's loop reads the claims from the disk. `replay_local_steps` then runs in another thread, so that
 downloads, checks and records go on meanwhile.
 """
 
@@ -48,7 +48,7 @@ class Audit:
 
 
 def keep_inputs(session: JobSession, update: str, checkpoints: CheckpointManager) -> None:
-    """Prepare the later replay of the update with this digest, and flush its files to the disk. Skip a missing update.
+    """Prepare the later replay of the update with this digest, and flush the files to the disk. Skip a missing update.
 
     The weights are copied into the spool, so that their checkpoint with the optimizer's state can be deleted.
     """
@@ -64,7 +64,7 @@ def keep_inputs(session: JobSession, update: str, checkpoints: CheckpointManager
 
 
 def read_kept_weights(context: JobContext, stored: StoredReplica) -> list[Tensor]:
-    """Return each stage's weights from `keep_inputs`. Raises MalformedError if they are lost."""
+    """Return each stage's weights from `keep_inputs`. Raises MalformedError if the weights are lost."""
     try:
         blob = read_mapped(find_spool(context.session) / stored.weights_file)
     except FileNotFoundError:
@@ -79,7 +79,7 @@ def read_stored_replica(context: JobContext, digest: str) -> SignedReplica:
     """Build the claims of the replica whose `RecordedUpdate` has this digest, from the disk alone.
 
     Raises:
-        MalformedError: Its messages, rows or weights are gone or damaged.
+        MalformedError: The replica's messages, rows or weights are gone or damaged.
     """
     session = context.session
     stored = find_stored_replica(session, digest)

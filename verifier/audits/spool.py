@@ -26,7 +26,7 @@ class StoredReplica(JsonModel):
 
     Attributes:
         checkpoint: The digest of the checkpoint from which the round began.
-        shards: The digests of the data shards with its rows, which are in the spool.
+        shards: The digests of the data shards with the replica's rows, which are in the spool.
         updates, steps: The messages of `SignedReplica`.
     """
 
@@ -38,7 +38,7 @@ class StoredReplica(JsonModel):
 
     @property
     def weights_file(self) -> str:
-        """The name of the file in the spool with the round's weights. All replicas of a round share it."""
+        """The name of the file in the spool with the round's weights. All replicas of a round share the file."""
         return f"{self.checkpoint}.weights"
 
 
@@ -50,7 +50,7 @@ def store_replica(session: JobSession, update: str, stored: StoredReplica) -> No
 
 
 def find_stored_replica(session: JobSession, update: str) -> StoredReplica | None:
-    """Return the replica that `store_replica` has kept under this digest, or None if the spool lacks it."""
+    """Return the replica that `store_replica` has kept under this digest, or None if the spool lacks the replica."""
     with suppress(FileNotFoundError, MalformedError):
         return StoredReplica.from_bytes((find_spool(session) / f"{update}.json").read_bytes())
     return None

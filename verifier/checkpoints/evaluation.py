@@ -32,7 +32,7 @@ from verifier.checkpoints.manager import CheckpointManager
 from verifier.context import JobContext
 
 _MAX_FAILURES: Final = 2
-"""The verifier stops evaluating a job after this many evaluations have given NaN or Inf, or failed in its process."""
+"""A job's evaluations stop after this many have given NaN or Inf, or failed in the child process."""
 
 
 @dataclass(kw_only=True)
@@ -107,9 +107,9 @@ class ValidationEvaluator:
             self._pending.append(_PendingEvaluation(checkpoint=plan.checkpoint, steps=steps, weights=weights))
 
     def evaluate_part(self, snapshot: JobSnapshot) -> None:
-        """Compute the next part of the oldest evaluation, and after the job's end upload its results.
+        """Compute the next part of the oldest evaluation, and after the job's end upload the results.
 
-        If the job is closed early, only its newest checkpoint is evaluated, and only after the job has ended.
+        If the job is closed early, only the newest checkpoint is evaluated, and only after the job has ended.
 
         Raises:
             ProcessFailedError, JobUnavailableError, StoppedError: See `JobProcess.call`. The call can be repeated.

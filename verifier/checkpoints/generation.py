@@ -1,8 +1,8 @@
 """Generate a few texts from the newest evaluated checkpoint of a pool's job, for the run's web page.
 
-Nothing may wait for these texts, or fail with them. So they use neither the job's process nor its outbox, and never a
-GPU. One background thread serves all jobs, and starts a child process for each checkpoint. Only that child parses the
-organizer's tokenizer, without `transformers` and without a chat template (see decision 0206).
+Nothing may wait for these texts, or fail with them. So generation uses neither the job's process nor the job's outbox,
+and never a GPU. One background thread serves all jobs, and starts a child process for each checkpoint. Only that child
+parses the organizer's tokenizer, without `transformers` and without a chat template (see decision 0206).
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ _MAX_WORKING_BYTES: Final = 4 << 30
 
 
 class NewestTasks:
-    """Runs tasks one at a time in a background thread. A job's new task replaces its waiting one."""
+    """Runs tasks one at a time in a background thread. A job's new task replaces the job's waiting task."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -56,7 +56,7 @@ class NewestTasks:
         self._is_running = False
 
     def add(self, job_id: str, task: Callable[[], None]) -> None:
-        """Queue a task, and return at once. Its errors are only logged."""
+        """Queue a task, and return at once. The task's errors are only logged."""
         with self._lock, suppress(RuntimeError):  # If the system has no thread left, the next call tries again.
             self._waiting[job_id] = task
             if not self._is_running:

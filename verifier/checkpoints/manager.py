@@ -1,6 +1,6 @@
 """Keep a job's checkpoints on this machine, and upload a checkpoint only when somebody needs it.
 
-A round's message carries the small manifest of its checkpoint, and its merged updates. The tensors are uploaded
+A round's message carries the small manifest of the round's checkpoint, and the merged updates. The tensors are uploaded
 
 - before the last record;
 - before the next record, for a checkpoint that `save_steps` keeps;
@@ -137,7 +137,7 @@ class CheckpointManager:
         return weights
 
     def read_start_weights(self) -> list[Tensor]:
-        """Return each stage's weights before the job's first step. It raises like `load`."""
+        """Return each stage's weights before the job's first step. Raises the errors of `load`."""
         spec = self._session.spec
         if not spec.start.checkpoint:
             return [model.initial_weights(spec.seed) for model in self._stages]
@@ -195,7 +195,7 @@ class CheckpointManager:
             self._start_upload(snapshot, is_needed=False)
 
     def upload_if_lost(self, snapshot: JobSnapshot) -> bool:
-        """Return whether the coordinator lacks blobs to rebuild the newest checkpoint, and if so start its upload.
+        """Return whether the coordinator lacks blobs to rebuild the newest checkpoint, and if so start an upload.
 
         Raises:
             RecoverableError: The chain or the coordinator does not answer.

@@ -64,20 +64,20 @@ _MAX_TURN_SHARE: Final = 1 / 40  # A turn lasts at most this share of the slasha
 _WAKE_SECONDS: Final = 0.5
 """Between two polls, the judge looks for a finished replay this often."""
 _RECHECK_SECONDS: Final = 60
-"""An accused lease is read this often, because a settlement or its account's slash can end the case early."""
+"""An accused lease is read this often, because a settlement or a slash of the account can end the case early."""
 _MAX_DOUBLINGS: Final = 8
 """The pause before a failed replay is retried doubles at most this often."""
 _MAX_MESSAGES_PER_SIGNER: Final = 1024
 _MAX_DISSENTS: Final = 2
 """Judging ends after this many rulings against a report. Unless verifiers collude, one such ruling is honest."""
 SEND_DELAY_SECONDS: Final = 3.0
-"""The signers take turns to send a slash. Each waits this long, plus a poll, for the signer before it."""
+"""The signers take turns to send a slash. Each waits this long, plus a poll, for the previous signer."""
 
 
 def count_turns(
     case: Case, account: str, *, admitted: Collection[str], with_class: Collection[str], countersignatures: int
 ) -> int | None:
-    """Return the number of turns before a verifier replays a case, or None if its ruling is not needed.
+    """Return the number of turns before a verifier replays a case, or None if that verifier's ruling is not needed.
 
     Args:
         with_class: The verifiers that list all classes of the job. These verifiers come first.
@@ -103,7 +103,7 @@ class _Progress:
         account: The account of the accused lease.
         recheck_at: The chain's time at which to read again whether that account can be slashed.
         replay: The running `_replay`, which gives up when `stopping` is set. `stopping` is set at `deadline`.
-        ruling: The result of the replay. The ruling is posted again until the feed has it.
+        ruling: The result of the replay. The ruling is posted again until the feed has the ruling.
         send_at: The start of this verifier's turn to send the slash.
     """
 
@@ -296,8 +296,8 @@ class Judge:
     def _start_replays(self, threads: Executor) -> None:
         """Start replays, for the reporters that have waited longest.
 
-        A reporter's case with the fewest attempts goes first, and then its oldest. So decoys that can never be judged
-        delay a case by one attempt each, whatever their stake. A running replay is never preempted.
+        A reporter's case with the fewest attempts goes first, and then the reporter's oldest. So decoys that can never
+        be judged delay a case by one attempt each, whatever their stake. A running replay is never preempted.
         """
         self._due.sort(
             key=lambda item: (
@@ -385,7 +385,7 @@ class Judge:
         log.info("Case %s is %s: %s.", case.id[:8], ruling.outcome, message.reason)
 
     def _awaits_settlement(self, job: Job, account: str) -> bool:
-        """Return whether a slash waits, because it would return the last held pay of an ended job.
+        """Return whether a slash waits, because the slash would return the last held pay of an ended job.
 
         The job's verdict would then be final before the verifier has settled the failed replay, and so counted the
         false update. The account stays slashable meanwhile. The wait ends long before the owner may decide that pay.

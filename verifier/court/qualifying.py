@@ -2,7 +2,7 @@
 
 Our definition of a compute class may be incomplete, so a machine can differ from its class without any fraud. Such a
 machine fails the qualifying step, and is only dropped. A later false step is a violation, and the report must
-include the qualifying step as evidence. `verifier.rounds.newcomers` checks the step, and it is stored here.
+include the qualifying step as evidence. `verifier.rounds.newcomers` checks the step, and this module stores the step.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 class QualifyingSteps:
     """The qualifying steps of one job's leases, kept on the disk so that a restart gives a cheat no second chance.
 
-    Each step has an index file, with the digest of its tensors. The leases of one stage and class share tensors.
+    Each step has an index file, with the digest of the step's tensors. The leases of one stage and class share tensors.
     """
 
     def __init__(self, folder: Path, spec: JobSpec) -> None:

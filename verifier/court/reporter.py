@@ -49,7 +49,7 @@ class Reporter:
         return bool(self.reported) and not outbox.is_empty(self._session.feed.id)
 
     def accuse(self, lease: Lease, replica: int, fault: StageFault) -> Finding:
-        """Note a refused step, report it if it is the worker's first violation, and return the worker's finding."""
+        """Note a refused step, report the step if it is a first violation, and return the worker's finding."""
         session, worker = self._session, lease.id
         blobs = [] if worker in self.reported else self._pack_violation(worker, fault.audit)
         if not blobs and worker in self.findings:

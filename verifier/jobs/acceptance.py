@@ -47,7 +47,7 @@ if TYPE_CHECKING:  # The child of each inspection imports this module, and shoul
 INSPECTION_SECONDS: Final = 60.0
 """A job whose skeleton and data take longer than this is refused."""
 _FREE_EVALUATED_SEQUENCES: Final = 16_384
-"""Any job may evaluate this many sequences in all, however short it is."""
+"""Any job may evaluate this many sequences in all, however short the job is."""
 _DATA_COPIES: Final = 8
 """The free memory must hold this many copies of the data, because several inspections each hold two copies."""
 
@@ -78,8 +78,8 @@ def inspect_job(
     """Check that this machine may and can serve a job. The files of an accepted job are not read again.
 
     Args:
-        proposed: For a successor, its pool's first job file. That is inspected in its place, because a successor
-            cannot change the stated lengths of its sequences.
+        proposed: For a successor, the pool's first job file. That file is inspected instead, because a successor
+            cannot change the stated lengths of the sequences.
 
     Raises:
         ConfigError, MalformedError: The reason to refuse the job. The subclass JobUnavailableError is temporary.
@@ -117,7 +117,7 @@ def inspect_job(
 def start_job_process(
     participant: Participant, job: Job, spec: JobSpec, policy: JobPolicy, devices: Devices
 ) -> JobProcess:
-    """Load all stages of a job that has passed `inspect_job` on these devices. It raises the errors of `JobProcess`.
+    """Load all stages of a job that has passed `inspect_job` on these devices. Raises the errors of `JobProcess`.
 
     Held pay waits for replays, and a submitter can withdraw its model from the Hub at any time. So a job's base model
     stays approved and in the store for as long as this verifier keeps the job's folder, also across restarts.
@@ -144,7 +144,7 @@ def _find_model_marker(participant: Participant, job: Job) -> Path:
 
 
 def _needs_judges(participant: Participant, job: Job, spec: JobSpec) -> bool:
-    """Return whether a job belongs to a pool, and can record false steps. Only a slash returns their pay."""
+    """Return whether a job belongs to a pool, and can record false steps. Only a slash returns that pay."""
     return not spec.audits_every_step and participant.chain.pools.find_pool_number(job) is not None
 
 
@@ -233,7 +233,7 @@ def _require_disk(spec: JobSpec, policy: ModelPolicy) -> None:
 
 
 def require_fair_terms(spec: JobSpec, terms: Terms, *, hourly_price: int, gas_price: int) -> None:
-    """Raise ConfigError if the job does not pay for gas and the replays that it states, or could stall for long."""
+    """Raise ConfigError if the job does not pay for gas and the stated replays, or could stall for long."""
     busy_seconds = _stated_replay_seconds(spec) / spec.training.steps
     price = fees.min_verifier_price(spec, gas_price, hourly_price=hourly_price, busy_seconds=busy_seconds)
     start_fee = fees.min_start_fee(spec, gas_price, hourly_price=hourly_price, start_seconds=0.0)
@@ -251,7 +251,7 @@ def require_fair_terms(spec: JobSpec, terms: Terms, *, hourly_price: int, gas_pr
 
 
 def _require_few_evaluations(spec: JobSpec) -> None:
-    """Raise ConfigError if a job evaluates more sequences than it trains on. Only its steps pay the verifier."""
+    """Raise ConfigError if a job evaluates more sequences than it trains on. Only training steps pay the verifier."""
     training = spec.training
     evaluated = training.steps // spec.evaluation_interval * training.eval_sequences
     allowed = max(training.steps * training.batch_size, _FREE_EVALUATED_SEQUENCES)

@@ -1,8 +1,8 @@
 """The verifier's loop for one job. `verifier.jobs.table` calls `JobVerifier.run`.
 
 The loop begins a round after each record on the chain, and lets `verifier.rounds.round` check the steps and decide the
-next record. It sends that record, lets the auditor settle the held pay, evaluates checkpoints in its spare time, and
-recovers from errors.
+next record. The loop sends that record, lets the auditor settle the held pay, evaluates checkpoints in its spare time,
+and recovers from errors.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class JobVerifier:
 
     @property
     def open_periods(self) -> Sequence[PayPeriod]:
-        """The pay periods that still take steps. An idle job must be loaded again when one of them is due."""
+        """The pay periods that still take steps. An idle job must be loaded again when one of these periods is due."""
         return self._state.auditor.open_periods
 
     def run(self) -> str | None:
@@ -159,7 +159,7 @@ class JobVerifier:
         return self._idle_record is None
 
     def _find_undone_record(self, snapshot: JobSnapshot) -> RoundRecord | None:
-        """Return the next record if a reorganization has undone it. Its round's updates may be deleted by now."""
+        """Return the next record that a reorganization has undone, if any. The round's updates may be gone by now."""
         self._most_records = max(self._most_records, snapshot.job.rounds)
         if snapshot.job.rounds == self._most_records:
             return None

@@ -1,4 +1,4 @@
-"""The admission check for a pool's job. Its organizer spends other people's money, so it may not change the run."""
+"""The admission check for a pool's job. The organizer spends other people's money, and so may not change the run."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from sentinel_market.protocol.successor import require_same_run
 
 
 def require_proposed_run(participant: Participant, pool: Pool, spec: JobSpec) -> JobSpec:
-    """Check that a job file is the one that a pool has proposed, or a successor of it. Return the proposed file.
+    """Check that a job file is the one that a pool has proposed, or a successor's file. Return the proposed file.
 
     This reads only the chain and public job files, so the verifier need not have served the earlier jobs.
 

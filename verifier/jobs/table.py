@@ -2,12 +2,12 @@
 
 | status | activity | cost |
 |---|---|---|
-| checking | `acceptance` inspects it, and may refuse it | a child process, briefly |
+| checking | `acceptance` inspects the job, and may refuse the job | a child process, briefly |
 | accepted | the verifier sends the acceptance, and waits for a complete replica | a read of the chain in each poll |
-| queued | it waits for room, in the order of `capacity.queue_position` | the same |
-| preparing, working | `loop.JobVerifier` checks its steps | a thread, and a child process with the model |
-| starved | it waits for a shard of the data, see `shards` | the same |
-| suspended | it waits for that shard without workers | a request to the coordinator in each poll |
+| queued | the job waits for room, in the order of `capacity.queue_position` | the same |
+| preparing, working | `loop.JobVerifier` checks the job's steps | a thread, and a child process with the model |
+| starved | the job waits for a shard of the data, see `shards` | the same |
+| suspended | the job waits for that shard without workers | a request to the coordinator in each poll |
 """
 
 from __future__ import annotations
@@ -79,13 +79,13 @@ _Task = Literal["inspect", "send", "verify"]
 
 @dataclass(kw_only=True)
 class _Entry:
-    """One job. It has at most one task at a time, which runs in a thread of its own.
+    """One job. A job has at most one task at a time, and each task has a thread.
 
     Attributes:
-        status: The state and reason that the `JobTable` publishes. A job's verifying thread publishes its own.
+        status: The state and reason that the `JobTable` publishes. A job's verifying thread publishes a status itself.
         idle_record: The record after which the job was last found to have nothing to verify.
         open_periods: The pay periods that were open, and not due, when the job was last unloaded.
-        missing_shard: If the job is suspended, the digest of the shard for which it waits.
+        missing_shard: If the job is suspended, the digest of the shard for which the job waits.
         settle_at: The block time before which the job is not loaded again just for its held pay.
         stopping: Ends the task.
         retry_at: No task starts before this time.
@@ -135,7 +135,7 @@ class _Entry:
 
 
 class JobTable:
-    """The open jobs that name this verifier. Use it from one thread, and close it.
+    """The open jobs that name this verifier. Use the table from one thread, and close the table.
 
     Attributes:
         has_queue: Whether a job is waiting for room.
@@ -295,7 +295,7 @@ class JobTable:
                 self._set_status(entry, "accepted")
 
     def _verify(self, entry: _Entry, inspection: Inspection, participant: Participant) -> None:
-        """Load a job's model and data, and verify it until it ends or is idle."""
+        """Load a job's model and data, and verify until the job ends or is idle."""
         job, spec = entry.job, inspection.spec
         snapshot = poll_job(participant.chain, job.id, spec, previous=None)
         has_workers = snapshot.plan.replicas or is_staffed(snapshot.job, spec.min_replicas)
@@ -318,7 +318,7 @@ class JobTable:
             raise ConfigError(f"it cannot replay the updates behind {steps}, which only the network's owner can decide")
 
     def _load(self, stack: ExitStack, job: Job, inspection: Inspection, participant: Participant) -> JobContext:
-        """Connect to a job, and load its model and its data. `stack` closes all that is opened here."""
+        """Connect to a job, and load the job's model and data. `stack` closes all that is opened here."""
         spec = inspection.spec
         presence = stack.enter_context(Presence(participant, job.id, "verifier"))
         presence.set("preparing")
@@ -427,7 +427,7 @@ def _to_candidate(entry: _Entry, inspection: Inspection) -> Candidate:
 
 
 def _find_transaction(entry: _Entry) -> Callable[[Participant], None] | None:
-    """Return the task that sends a job's due transaction without its model, or None."""
+    """Return the task that sends a job's due transaction without loading the model, or None."""
     job = entry.job
     if entry.inspection is None or entry.status[0] == "refused" or job.has_ended:
         return None

@@ -1,12 +1,12 @@
-"""When a round ends, and whom its record pays and drops. Start at `round.Round.advance`.
+"""When a round ends, and whom the round's record pays and drops. Start at `round.Round.advance`.
 
 | module | what it does |
 |---|---|
 | `round` | tells one round from top to bottom |
 | `state` | holds what outlives a round |
 | `newcomers` | checks the qualifying step of each new worker |
-| `tracker` | follows one replica through the round, and accepts or refuses its updates |
-| `pipeline` | watches a pipeline's local steps and its tensors in the relay, and stops it |
+| `tracker` | follows one replica through the round, and accepts or refuses the replica's updates |
+| `pipeline` | watches a pipeline's local steps and tensors in the relay, and stops the pipeline |
 | `decision` | chooses the steps to pay and the next roster |
 | `drops` | finds the workers to wait for, and the workers to drop |
 | `timeouts` | keeps the clocks of awaited workers |
@@ -15,5 +15,5 @@
 | `merge` | merges the paid updates into the next checkpoint |
 | `records` | sends a record to contracts/core/Market.sol |
 
-In this package, a step is *paid* if a record lists it as work. That pay is held until its settlement.
+In this package, a step is *paid* if a record lists the step as work. That pay is held until its settlement.
 """

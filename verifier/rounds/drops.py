@@ -232,7 +232,7 @@ class DropCheck:
 def _find_pipeline_drops(tracker: ReplicaTracker, job: Job) -> dict[int, Reason]:
     """Return the stages of a pipeline to drop once its round is over, besides the stage with a `fault`.
 
-    A refused update is a reason to drop its stage. A missing update and an offence that the watch has noted are
+    A refused update is a reason to drop the stage. A missing update and an offence that the watch has noted are
     reasons too, unless something else can explain them: NaN, a closed job, a lost feed or a flood.
     """
     watch = tracker.watch

@@ -1,4 +1,4 @@
-"""Check the qualifying step of each new worker. `verifier.court.qualifying` explains its purpose.
+"""Check the qualifying step of each new worker. `verifier.court.qualifying` explains the step's purpose.
 
 A worker gets on the roster only after that step has equalled the verifier's replay, so no round waits for a newcomer's
 downloads or audit. In a mixed job, the step also fixes the class of the lease.
@@ -78,7 +78,7 @@ class Newcomers:
         return sorted(snapshot.job.holders.keys() - self.list_eligible(snapshot) - self._refused)
 
     def find_class(self, lease: Lease) -> str:
-        """Return the id of a lease's class, which is the class of its stored qualifying step.
+        """Return the id of a lease's class, which is the class of the lease's stored qualifying step.
 
         After a lost disk, a worker on the roster may have no stored step. The class that the feed states then counts.
         """

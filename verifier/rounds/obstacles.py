@@ -34,7 +34,7 @@ class StorageCheck:
         self._next_check = -math.inf
 
     def find_obstacle(self, snapshot: JobSnapshot, *, is_overdue: bool, is_reported: bool) -> bool:
-        """If a check is due, return whether it finds a lost blob or full storage. Restore any lost blob.
+        """If a check is due, return whether the check finds a lost blob or full storage. Restore any lost blob.
 
         Args:
             is_overdue: Whether the deadline of an awaited worker has passed.
@@ -78,7 +78,7 @@ class StorageCheck:
         return data is not None
 
     def _store_probe(self) -> None:
-        """Upload the first part of a blob of an update's size. The part never changes, so it is charged only once."""
+        """Upload the first part of a blob of an update's size. The part never changes, and so is charged only once."""
         session = self._context.session
         size = max(max_update_bytes(model, training_config(session.spec)) for model in self._context.stages)
         self._participant.coordinator.probe_upload(session.job_id, size)

@@ -2,7 +2,8 @@
 
 `PipelineWatch.advance` counts the steps (`protocol.steps`), compares the signed digests with those of the relay, and
 gives a sample of each counted step's tensors to the EMA check. No tensor is kept. The watch only notes what each
-stage has done wrong, and `verifier.rounds.drops` decides who is dropped for it. Nothing here costs a worker stake.
+stage has done wrong, and `verifier.rounds.drops` decides who is dropped for that offence. Nothing here costs a worker
+stake.
 """
 
 from __future__ import annotations
@@ -77,7 +78,8 @@ class PipelineWatch:
         offences: What the worker of a stage has done wrong first.
         suspicion: Why the replica's steps are not merged, or None. Three strikes are the usual cause, and so a replica
             with any suspicion is called *struck*.
-        is_void: Whether a stage has begun from other weights or rows. No replay could blame it, so no step is recorded.
+        is_void: Whether a stage has begun from other weights or rows. No replay could blame the stage, so no step is
+            recorded.
         has_begun_in_time: Whether the first step has counted early enough for every stage to stop when it must.
         false_tensor: The first stage that has put another tensor than `compute_steps` has got, and the reason to drop
             that stage. The tensor may be unsigned, so this leads to no report.
@@ -140,14 +142,14 @@ class PipelineWatch:
         return max(silent, default=0), len(keys) + len(self.counter.pending)
 
     def find_flooder(self) -> int | None:
-        """Return a stage whose flood has evicted its newest counted message, which its neighbours may then lack."""
+        """Return a stage whose flood has evicted its newest counted message, which the neighbours may then lack."""
         feed, last_counted = self._session.feed, max(self._plan.cursor, self._cursor - 1)
         return next(
             (stage for stage, lease in enumerate(self._members) if feed.has_overflowed(lease, last_counted)), None
         )
 
     def advance(self) -> None:
-        """Check the messages that have arrived. Raises RecoverableError, after which it can be repeated."""
+        """Check the messages that have arrived. Raises RecoverableError, after which the call can be repeated."""
         counter = self.counter
         counter.update()
         if counter.num_steps and self._age < EARLIEST_STOP * self._session.spec.rounds.seconds:

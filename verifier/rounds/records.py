@@ -18,7 +18,7 @@ _GAS_CAUSES: Final = {"InsufficientGas": "it lacks gas", "GasPriceTooHigh": "gas
 
 
 class RecordSender:
-    """Sends the record of a round once its `RoundMessage` is in the feed, and so its blobs are at the coordinator."""
+    """Sends a round's record once the `RoundMessage` is in the feed, and so the blobs are at the coordinator."""
 
     def __init__(self, participant: Participant, feed: Feed) -> None:
         self._participant = participant
@@ -37,7 +37,7 @@ class RecordSender:
         return [signed.message.record for signed in own if signed.message.record.parent == parent]
 
     def send_if_due(self, record: RoundRecord) -> None:
-        """Send a record, unless it was just tried. Raises ChainUnavailableError or TransactionRejectedError."""
+        """Send a record, unless sending was just tried. Raises ChainUnavailableError or TransactionRejectedError."""
         participant = self._participant
         if record.parent == self._parent and participant.clock.now() < self._retry_at:
             return

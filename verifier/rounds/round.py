@@ -1,8 +1,8 @@
 """One round, from its first step to its record. Start at `Round.advance`.
 
 Each replica delivers one update for each stage, all from the same weights, and then waits. The verifier merges the
-updates that arrive before the deadline, and its record names the merged update for everybody to apply. The record only
-holds the pay, and the audits that release it run in `verifier.audits.auditor`.
+updates that arrive before the deadline, and the round's record names the merged update for everybody to apply. The
+record only holds the pay, and the audits that release the pay run in `verifier.audits.auditor`.
 
 A `RoundEnd` is a record that still lacks its checkpoint. `plan.parent` is the digest of the previous record, and so
 identifies the round.
@@ -109,7 +109,7 @@ class Round:
 
     @property
     def is_decided(self) -> bool:
-        """Whether the round only waits for its record. If the job closes meanwhile, its last record must replace that.
+        """Whether the round only waits for its record. If the job closes meanwhile, a last record must take its place.
 
         Only a last record is exempt from the coordinator's usual quota, and a closed job's pay cannot wait for room.
         """
@@ -226,7 +226,7 @@ class Round:
     def _check_weights(self) -> bool:
         """After a replay has given NaN or Inf, end the job if a step from the newest weights diverges too.
 
-        The replay alone must not end the job, because it may have begun from the weights of a much earlier round.
+        The replay alone must not end the job, because a replay can begin from the weights of a much earlier round.
 
         Returns:
             Whether a step was computed.
@@ -243,7 +243,7 @@ class Round:
         return True
 
     def _has_deadline_passed(self) -> bool:
-        """Return `is_past_deadline` for this round. An outage restarts the timer, as it may have delayed workers."""
+        """Return `is_past_deadline` for this round. An outage restarts the timer, as workers may have been delayed."""
         return is_past_deadline(
             num_delivered=self._num_delivered,
             num_replicas=len(self.trackers),

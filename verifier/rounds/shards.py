@@ -30,7 +30,7 @@ class ShardCheck:
 
     Attributes:
         missing: The digest of the awaited shard, or None.
-        is_suspended: Whether the workers may leave. A late shard does not reset this, as they may be leaving.
+        is_suspended: Whether the workers may leave. A late shard does not reset this, as workers may be leaving.
     """
 
     def __init__(self, context: JobContext) -> None:
@@ -64,7 +64,7 @@ class ShardCheck:
         """Read the shards of these batches. Return the reason why that fails, or None.
 
         Raises:
-            MissingShardError: The wait for a shard begins. A closed job does not wait, or its pay would be too late.
+            MissingShardError: The wait for a shard begins. A closed job does not wait, or the pay would be too late.
             CoordinatorUnavailableError: The coordinator does not answer.
         """
         if batches in self._complete:

@@ -24,7 +24,7 @@ class VerifierState:
     """The parts of a job's verifier that outlive a round.
 
     Attributes:
-        snapshot: The job on the chain. The loop replaces it once per iteration, so that a decision sees only one block.
+        snapshot: The job on the chain. The loop replaces the snapshot once per iteration, so a decision sees one block.
     """
 
     def __init__(self, context: JobContext) -> None:

@@ -66,11 +66,11 @@ def find_deadline(
 
 
 class WorkerClocks:
-    """The accumulated delay of each worker of a job, as the verifier has measured it.
+    """The accumulated delay of each worker of a job, as measured by the verifier.
 
     Attributes:
         witnessed: The workers that the verifier has seen in their slots in this round, with no outage since.
-        asked_at: For each worker that is asked to leave, the block time since which it could know that.
+        asked_at: For each worker that is asked to leave, the block time since which the worker could know that.
         outage_at: The last time at which the verifier was observed not to be watching.
     """
 

@@ -1,7 +1,7 @@
 """Follow one replica through a round. Start at `ReplicaTracker.check_work`.
 
 A replica of several stages first takes its steps, which `verifier.rounds.pipeline` watches. Each stage then delivers
-one update for the steps that count. A stage without an update does not hold up the others: they are merged and paid.
+one update for the steps that count. A stage without an update does not hold up the others, which are merged and paid.
 A replica of one stage has no step to agree on, so its update states its own number of steps.
 """
 
@@ -59,7 +59,7 @@ class Status(enum.Enum):
 
 @dataclass(frozen=True)
 class _Delivery:
-    """A stage's well-formed update. Its pseudo-gradient stays on the disk."""
+    """A stage's well-formed update. The pseudo-gradient stays on the disk."""
 
     signed: Signed[UpdateMessage]
     contribution: Contribution
@@ -78,14 +78,14 @@ class ReplicaTracker:
         leases: The lease of each of those workers when the round began.
         watch: The local steps of a pipeline, or None with one stage.
         steps: The number of accepted steps.
-        contributions: For each stage, its update as an input of the merge, or None if it has delivered none.
+        contributions: For each stage, the update as an input of the merge, or None if the stage has delivered none.
         is_flagged: Whether the EMA check has flagged a whole update.
         is_finished: Whether the verifier has stopped taking the replica's updates.
         refusals: The stages with a malformed update.
         fault: The refused step, or None.
         failure: The reason to end the job, if the replica's steps fail or are too slow on this machine too.
-        awaits_shard: Whether the replica lacks a shard, so that the round goes on without it.
-        nan_reporter: A stage that says that NaN or Inf has kept it from delivering.
+        awaits_shard: Whether the replica lacks a shard, so that the round goes on without the replica.
+        nan_reporter: A stage that says that NaN or Inf has prevented its delivery.
         nan_cause: In a pipeline, the stage that is to blame for that report, with the reason.
     """
 
@@ -210,7 +210,7 @@ class ReplicaTracker:
         return watch.suspicion if watch is not None and self.has_counted_steps and not watch.is_void else None
 
     def result(self) -> ReplicaResult:
-        """Return the accepted steps, as input for the round record. A false output voids them all.
+        """Return the accepted steps, as input for the round record. A false output voids all steps.
 
         The plan's steps are limited to those of the replica's class, so that the round waits for no more.
         """
@@ -340,7 +340,7 @@ class ReplicaTracker:
         self._batch = None
 
     def store(self) -> RecordedUpdate:
-        """Write the replica's signed messages into the spool for a later replay, and return what identifies them."""
+        """Write the replica's signed messages into the spool for a later replay, and return their identifiers."""
         plan, snapshot, replica = self.plan, self._start.snapshot, self._to_signed_replica()
         first_message = replica.updates[min(replica.updates)] if replica.updates else replica.steps[0][-1]
         stored = StoredReplica(
@@ -428,7 +428,7 @@ class ReplicaTracker:
         self._deliveries[stage] = _Delivery(signed, contribution, update.step_losses, broken_rule)
 
     def _find_last_step(self, stage: int) -> tuple[int, str]:
-        """Return the number of steps that count, and the digest of a stage's message about the last of them."""
+        """Return the number of steps that count, and the digest of a stage's message about the last such step."""
         assert self.watch is not None
         counted = self.watch.counter.counted
         return len(counted), counted[-1][stage].digest

@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 
 
 class BlobMissingError(CoordinatorUnavailableError):
-    """The coordinator does not have a blob. The job's parties may upload it again."""
+    """The coordinator does not have a blob. The job's parties may upload the blob again."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,17 +71,17 @@ class CachedState:
 class CheckpointSource:
     """The checkpoints of a job at the coordinator, and in a local `directory` of blobs if there is one.
 
-    The methods take `records`: the record whose checkpoint is wanted, and then the earlier ones, newest first. They
-    read only as many as they need.
+    The methods take `records`: the record whose checkpoint is wanted, and then the earlier ones, newest first. The
+    methods read only as many as they need.
 
     Each method raises BlobMissingError if the checkpoint cannot be rebuilt now, CoordinatorUnavailableError if the
     coordinator does not answer, and MalformedError if the records do not fit the job.
 
     Attributes:
-        wait: If given, it is called before a failed download is retried, and may raise to give up.
-        on_base: It is called when a rebuild does not start from a cached state, with the file of its base (None for
+        wait: An optional callback that runs before a failed download is retried, and may raise to give up.
+        on_base: A callback for when a rebuild does not start from a cached state, with the file of the base (None for
             the initial state) and that state's steps.
-        on_step: It is called after each update, with the state and its steps. Only the last state is checked, later.
+        on_step: A callback that gets the state and its steps after each update. Only the last state is checked, later.
     """
 
     coordinator: CoordinatorClient
@@ -104,8 +104,8 @@ class CheckpointSource:
 
         Args:
             cached: An earlier state, from which the rebuild starts if possible. A rebuild from a checkpoint sets
-                `cached.state` to None, which frees that state. If no route is found, it is kept.
-            after_step: It is called after each update, and may raise to cancel.
+                `cached.state` to None, which frees that state. If no route is found, the state is kept.
+            after_step: A callback that runs after each update, and may raise to cancel.
         """
         # Each of the three attempts below reads the records from the newest on.
         records, same_records, recent_records = tee(records, 3)
@@ -216,7 +216,7 @@ class CheckpointSource:
         return self._make_route(stage, passed, base=base, base_steps=base_steps)
 
     def _find_route_from(self, cached: CachedState, stage: int, records: Iterable[RoundRecord]) -> Route | None:
-        """Plan the rebuild from a cached state, or return None if the records cannot confirm it."""
+        """Plan the rebuild from a cached state, or return None if the records cannot confirm that state."""
         passed: list[RoundRecord] = []
         for record in records:
             if record.total_steps < cached.steps:

@@ -1,8 +1,8 @@
 """A local index of a job's feed.
 
-`Feed.poll` downloads new messages, and the other methods look them up in memory. A step is identified by its cursor and
-its `ReplicaPlan.run`. If a worker signs two messages of one kind about a step, the first message counts. After a worker
-reports a round as diverged, its update is ignored.
+`Feed.poll` downloads new messages, and the other methods look messages up in memory. A step is identified by its cursor
+and its `ReplicaPlan.run`. If a worker signs two messages of one kind about a step, the first message counts. After a
+worker reports a round as diverged, that worker's update is ignored.
 """
 
 from __future__ import annotations
@@ -43,14 +43,14 @@ _MAX_CACHED_BYTES: Final = 64 << 20
 class Feed:
     """A thread-safe cache of a job's messages, without those that a round record has made obsolete.
 
-    It does not check whether a signer may send a message. `find_step_message` matches the worker's key, and a caller of
-    `messages` must check the signers itself.
+    The index does not check whether a signer may send a message. `find_step_message` matches the worker's key, and a
+    caller of `messages` must check the signers itself.
 
     Args:
         topic: Follow only the messages of this topic. See `protocol.messages.find_topic`.
 
     Attributes:
-        id: The feed's id. It changes when the coordinator has lost the feed. All messages are forgotten then.
+        id: The feed's id. The id changes when the coordinator has lost the feed. All messages are forgotten then.
         is_current: Whether the last poll succeeded.
         changed_block: The coordinator's hint that the job has had no event on the chain after this block.
     """
@@ -100,7 +100,7 @@ class Feed:
                 return
 
     def announce_block(self, block: int) -> None:
-        """Tell the coordinator that the verifier has changed the job in this block, so that it wakes all parties."""
+        """Tell the coordinator that the verifier has changed the job in this block, which wakes all parties."""
         with suppress(CoordinatorUnavailableError):  # The coordinator's next poll finds the block anyway.
             self._coordinator.read_feed(self._job_id, after=self._position, changed_block=block)
 
@@ -115,7 +115,7 @@ class Feed:
     def read_local_step(self, plan: ReplicaPlan, members: Sequence[Lease], cursor: int) -> list[RoundEvent]:
         """Return the messages of a pipeline's workers about one local step, and the pipeline's stops, in their order.
 
-        Any verifier's stop counts. The coordinator has checked its signer, and decides the order anyway.
+        Any verifier's stop counts. The coordinator has checked the stop's signer, and decides the order anyway.
         """
         keys: list[tuple[object, ...]] = [(VerifierStopMessage, plan.run, struck) for struck in (None, *plan.members)]
         for member in members:
@@ -130,7 +130,7 @@ class Feed:
             return cast("Signed[M] | None", self._others.messages.get((kind, worker.key, worker.id)))
 
     def has_signed_twice(self, worker: Lease) -> bool:
-        """Return whether a worker has signed conflicting updates for one round, as when it runs twice."""
+        """Return whether a worker has signed conflicting updates for one round, as when the worker runs twice."""
         with self._lock:
             return (worker.key, worker.id) in self._signed_twice
 
@@ -200,7 +200,7 @@ class Feed:
 
 
 class _Index(Generic[K]):
-    """A size-bounded dictionary of messages. When it is full, the signer with the most bytes loses its oldest."""
+    """A size-bounded dictionary of messages. When full, the signer with the most bytes loses its oldest message."""
 
     def __init__(self) -> None:
         self.messages: dict[K, Signed[Message]] = {}

@@ -1,9 +1,9 @@
 """The training states that a worker keeps on its disk, so that no restart, sleep or new lease downloads them again.
 
 A state is the folder `JOB_ID/STAGE-STEPS`, with the consecutive parts of its checkpoint file. The large parts are
-hard links to files that the worker has mapped anyway, so keeping them writes nothing.
+hard links to files that the worker has mapped anyway, so keeping a state writes nothing.
 
-A kept state is only a cache. It has no checksum, because `catch_up` compares the result with the chain's record.
+A kept state is only a cache. A state has no checksum, because `catch_up` compares the result with the chain's record.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class KeptStates:
         return max((int(name) for name in names if name.isdecimal()), default=None)
 
     def read(self, job_id: str, stage: int, steps: int, *, size: int) -> Checkpoint | None:
-        """Return a read-only state whose vectors have `size` elements, or None if its files hold no such state."""
+        """Return a read-only state whose vectors have `size` elements, or None if the files hold no such state."""
         try:
             parts = [read_mapped(path) for path in sorted(self._locate(job_id, stage, steps).iterdir())]
             return Checkpoint.from_bytes(parts[0], size=size) if len(parts) == 1 else _join_parts(parts, size)
@@ -88,10 +88,10 @@ class KeptStates:
                 self.delete(job_id)
 
     def make_room(self, job_id: str, needed: int, *, max_bytes: int) -> None:
-        """Delete the oldest states of other jobs until a job's files fit, unless they never would.
+        """Delete the oldest states of other jobs until a job's files fit, unless those files can never fit.
 
         Args:
-            needed: The bytes of all files of that job, with the states that it has already.
+            needed: The bytes of all files of that job, with the job's existing states.
             max_bytes: The limit on those files and all other states together.
         """
         total = self.count_bytes()

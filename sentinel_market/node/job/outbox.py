@@ -1,10 +1,10 @@
 """The queue through which a participant uploads the blobs and messages of one job to the coordinator.
 
-Uploads leave in order. While the coordinator refuses the next upload, the verifier's messages overtake it, so that no
-refusal can hold up the workers' pay.
+Uploads leave in order. While the coordinator refuses the next upload, the verifier's messages overtake that upload, so
+that no refusal can hold up the workers' pay.
 
 A coordinator that loses its storage starts a new feed with a new id. Each upload remembers the id of the feed that
-received it, so all are sent again after a loss.
+received the upload, so all uploads are sent again after a loss.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from sentinel_market.utils.mapped import Blob, read_mapped, write_or_link
 log = logging.getLogger(__name__)
 
 SEND_ONCE: Final = "once"
-"""An upload with this label is forgotten when it is sent, so its sender must repeat it after a lost feed."""
+"""An upload with this label is forgotten once sent, so the sender must repeat the upload after a lost feed."""
 # If a blob exceeds this size or has no message, the outbox first asks whether the coordinator already has it.
 _LARGE_BLOB_BYTES: Final = 32 << 20
 # An upload is not retried after these HTTP statuses: Bad Request, Gone and Unprocessable Content.
@@ -39,7 +39,7 @@ _MAX_YIELD_SECONDS: Final = 4.0
 
 
 def read_blob(directory: Path, digest: str) -> Blob | None:
-    """Return a blob from an outbox's directory, or None. A damaged one is deleted, so that it can be replaced."""
+    """Return a blob from an outbox's directory, or None. A damaged blob is deleted, to make way for a new copy."""
     try:
         data = read_mapped(directory / digest)
     except FileNotFoundError:
@@ -74,16 +74,16 @@ class _Upload:
     is_active: bool = False
     refusal: str | None = None
     refusal_number: int = 0
-    """The sequence number of its newest lasting refusal, or 0. The upload with the lowest number is tried first."""
+    """The sequence number of the upload's newest lasting refusal, or 0. The lowest number is tried first."""
     sent_to: str | None
-    """The id of the feed that has received this upload, or None if it has not been sent."""
+    """The id of the feed that has received this upload, or None before the upload is sent."""
 
 
 class Outbox:
-    """The blobs (on disk) and messages (in memory) that a participant has published. It is thread-safe.
+    """The blobs (on disk) and messages (in memory) that a participant has published. The outbox is thread-safe.
 
-    An upload is kept after it has been sent, until the caller passes its label to `release`. The blobs stay on disk
-    when the process ends. So a restarted program finds the data, even if the coordinator has lost it.
+    An upload is kept after sending, until the caller passes the upload's label to `release`. The blobs stay on disk
+    when the process ends. So a restarted program finds the data, even if the coordinator has lost the data.
     """
 
     def __init__(self, coordinator: CoordinatorClient, job_id: str, directory: Path) -> None:
@@ -97,7 +97,7 @@ class Outbox:
 
     @property
     def refusal(self) -> str | None:
-        """The coordinator's error if it lacks room for an upload, or None."""
+        """The coordinator's error if an upload finds no room, or None."""
         with self._lock:
             return next((upload.refusal for upload in self._uploads if upload.refusal), None)
 
@@ -112,17 +112,17 @@ class Outbox:
         may_overtake: bool = False,
         evidence: Collection[str] = (),
     ) -> None:
-        """Queue one upload. Its blobs are sent first, then the job file, and then the message.
+        """Queue one upload. The blobs are sent first, then the job file, and then the message.
 
         Args:
-            label: Any hashable value. Pass it to `release` when the upload is no longer needed.
+            label: Any hashable value. Pass the label to `release` when the upload is no longer needed.
             blobs: The contents of the blobs.
             envelope: A signed message.
             job_file: The contents of the job file.
-            sent_to: The id of a feed that already has this upload. It is then sent only if that feed is lost.
-            may_overtake: Whether it is sent while the coordinator refuses an earlier upload.
-            evidence: The digests of those blobs that are the tensors of evidence. They have a quota of their own.
-                If that is used up, the message is sent without them.
+            sent_to: The id of a feed that already has this upload. The upload is then sent only if that feed is lost.
+            may_overtake: Whether this upload is sent while the coordinator refuses an earlier upload.
+            evidence: The digests of those blobs that are the tensors of evidence. These blobs have a separate quota.
+                If that quota is used up, the message is sent without these blobs.
         """
         digests = tuple(store_blob(self._directory, blob) for blob in blobs)
         if job_file is not None:
@@ -198,7 +198,7 @@ class Outbox:
             self._lock.wait_for(lambda: not any(upload.is_active for upload in self._uploads), _MAX_YIELD_SECONDS)
 
     def _find_due(self, feed_id: str | None) -> _Upload | None:
-        """Return the next upload to start. They go in order, until one is refused."""
+        """Return the next upload to start. Uploads go in order, until one is refused."""
         unsent = [upload for upload in self._uploads if upload.sent_to != feed_id]
         if unsent and unsent[0].refusal_number:
             overtaking = [upload for upload in unsent[1:] if upload.may_overtake]

@@ -21,7 +21,7 @@ _EXIT_SECONDS: Final = 5
 
 
 class Presence(BackgroundLoop):
-    """A context manager whose thread renews a status, and gets the statuses that its role needs each time.
+    """A context manager whose thread renews a status, and gets the statuses that the role needs each time.
 
     Nothing is sent before the first call of `set`. A change that is not sent yet is sent on exit.
 
@@ -58,7 +58,7 @@ class Presence(BackgroundLoop):
             self._wake.set()
 
     def clear_awaited(self) -> None:
-        """Name no awaited worker until the next `set`. The status is sent at once if it has named one."""
+        """Name no awaited worker until the next `set`. The status is sent at once if a worker was named."""
         if self._status is not None and self._status.awaited:
             self._status = self._status.model_copy(update={"awaited": ()})
             self._wake.set()

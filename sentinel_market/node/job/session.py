@@ -63,21 +63,21 @@ def require_job_file(participant: Participant, job: Job) -> JobSpec:
 
 
 def find_periods_file(participant: Participant, job_id: str) -> Path:
-    """Return the file of a verifier's pay periods. While it exists, an ended job's files are not deleted."""
+    """Return the file of a verifier's pay periods. While that file exists, an ended job's files are not deleted."""
     return participant.directory / job_id / "pay" / "periods.json"
 
 
 class JobSession:
-    """Follows a job's state, and publishes messages to its feed. Use it as a context manager, from one thread.
+    """Follows a job's state, and publishes messages to the feed. Use the session as a context manager, from one thread.
 
     Args:
-        topic: The topic of the messages to follow, until `follow` changes it. A verifier follows all.
+        topic: The topic of the messages to follow, until `follow` changes the topic. A verifier follows all.
         worker: A worker's own lease, with which the session reads fewer slots. See `poll_job`.
 
     Attributes:
-        snapshot: The job on the chain. A thread replaces it, so read it once for each decision.
-        record_seen_at: The clock's time when the newest record arrived, or None if it is older than this session.
-        feed: The messages that it follows.
+        snapshot: The job on the chain. A thread replaces the snapshot, so read the attribute once for each decision.
+        record_seen_at: The clock's time when the newest record arrived, or None if the record predates this session.
+        feed: The messages that the session follows.
         outbox: The upload queue of this participant's blobs and messages.
 
     Raises:
@@ -181,7 +181,7 @@ class JobSession:
                 return
 
     def fetch_blob(self, digest: str, *, max_bytes: int) -> Blob | None:
-        """Return a blob from this machine or from the coordinator, or None if neither has it.
+        """Return a blob from this machine or from the coordinator, or None if neither has the blob.
 
         Raises:
             CoordinatorUnavailableError: The coordinator does not answer.
@@ -191,7 +191,7 @@ class JobSession:
         return local_copy or self.participant.coordinator.get_blob(self.job_id, digest, max_bytes=max_bytes)
 
     def require_blob(self, digest: str, description: str, *, max_bytes: int) -> Blob:
-        """Like `fetch_blob`, but an absent blob raises CoordinatorUnavailableError, with `description` in it."""
+        """Like `fetch_blob`, but an absent blob raises CoordinatorUnavailableError, which includes `description`."""
         data = self.fetch_blob(digest, max_bytes=max_bytes)
         if data is None:
             raise CoordinatorUnavailableError(f"the coordinator lacks {description} of job {self.snapshot.job.number}")

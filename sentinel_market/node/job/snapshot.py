@@ -1,6 +1,6 @@
 """A job's state at the latest confirmed block, which is the only trusted source for payments, slots and the round plan.
 
-A thread of `JobSession` refreshes it with `poll_job`.
+A thread of `JobSession` refreshes the snapshot with `poll_job`.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ def poll_job(
 
 
 def _list_members(plan: RoundPlan, worker: LeaseId | None) -> Sequence[LeaseId]:
-    """Return the leases of a worker's replica, which it may lack. For None, return those of all replicas."""
+    """Return the leases of a worker's replica, or () without a replica. For None, return those of all replicas."""
     if worker is None:
         return [member for replica in plan.replicas for member in replica.members]
     replica = plan.find_replica(worker)

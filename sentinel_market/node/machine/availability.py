@@ -45,7 +45,7 @@ class Availability(BackgroundLoop):
 
     @property
     def has_just_woken(self) -> bool:
-        """Whether a sleep of this machine has just ended, so that its view of the network may be stale."""
+        """Whether a sleep of this machine has just ended, so that the program's view of the network may be stale."""
         clock = self._participant.clock
         return clock.wall_time() > self._polled_at + _MIN_SLEEP_SECONDS or clock.now() < self._stale_until
 

@@ -26,15 +26,15 @@ from sentinel_market.utils.files import write_atomically
 log = logging.getLogger(__name__)
 
 _RENEWAL_SECONDS: Final = LISTING_SECONDS * 0.4
-"""The interval between renewals. It leaves time to retry a failed renewal before the listing expires."""
+"""The interval between renewals. The interval leaves time to retry a failed renewal before the listing expires."""
 _RETRY_SECONDS: Final = 10.0
 _CLOSE_SECONDS: Final = 3.0
 
 
 class ListingHeartbeat(BackgroundLoop):
-    """A thread that renews a participant's listing at the coordinator, so that quotes can count on it.
+    """A thread that renews a participant's listing at the coordinator, so that quotes can count on the participant.
 
-    Use it as a context manager. Without a measured machine it does nothing.
+    Use the heartbeat as a context manager. Without a measured machine, the thread does nothing.
 
     The listing also keeps a second copy of the hot key from working. Entering waits while another machine is listed.
     If that machine stays, this sets `participant.stopping`, and leaving raises FatalError.
@@ -80,7 +80,7 @@ class ListingHeartbeat(BackgroundLoop):
             self._wake.set()
 
     def set_listed(self, is_listed: bool) -> None:
-        """Withdraw the listing, or publish it again."""
+        """Withdraw or republish the listing."""
         self._is_listed = is_listed
         self._wake.set()
 
@@ -89,7 +89,7 @@ class ListingHeartbeat(BackgroundLoop):
         self._stake = account.reservable_stake
 
     def _run_until_closed(self) -> None:
-        """Publish this machine's listing at regular intervals, and delete it at the end."""
+        """Publish this machine's listing at regular intervals, and delete the listing at the end."""
         if self.policy.machine is None:
             return
         while self._failure is None:
@@ -123,7 +123,7 @@ class ListingHeartbeat(BackgroundLoop):
             self._pause = _RENEWAL_SECONDS
 
     def _note_other_machine(self) -> None:
-        """Stop the program once the other machine has renewed its listing, which proves that it has not crashed."""
+        """Stop the program once the other machine has renewed its listing, which proves that the other machine runs."""
         participant = self._participant
         now = participant.clock.now()
         if self._refused_since is None:
@@ -165,7 +165,7 @@ class ListingHeartbeat(BackgroundLoop):
 
 
 def _identify_machine(directory: Path) -> str:
-    """Return an id that outlasts a restart. It includes the host's name, because a disk can be cloned."""
+    """Return an id that outlasts a restart. The id includes the host's name, because a disk can be cloned."""
     path = directory / "instance"
     if not path.exists():
         write_atomically(path, secrets.token_hex(16))
@@ -175,7 +175,7 @@ def _identify_machine(directory: Path) -> str:
 class OpenJobsPoller(BackgroundLoop):
     """A thread that long-polls the coordinator for jobs with a vacant slot. Use it as a context manager.
 
-    With it, an idle worker hardly ever reads the chain.
+    With this thread, an idle worker hardly ever reads the chain.
     """
 
     def __init__(self, participant: Participant) -> None:

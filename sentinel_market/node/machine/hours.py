@@ -1,4 +1,4 @@
-"""The working hours of a machine, such as `mon-fri 18:00-08:00`, in its local time."""
+"""The working hours of a machine, such as `mon-fri 18:00-08:00`, in the machine's local time."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _WINDOW: Final = re.compile(f"(?P<days>{_DAY_RANGE}(?:,{_DAY_RANGE})*)? *(?:(?P<
 
 @dataclass(frozen=True)
 class WorkingHours:
-    """A weekly schedule, stored as its non-working minutes from Monday 00:00. By default it is always open."""
+    """A weekly schedule, stored as the non-working minutes from Monday 00:00. The default has none."""
 
     closed_minutes: frozenset[int] = frozenset()
 
@@ -43,7 +43,7 @@ class WorkingHours:
         return _minute_of_week(now) not in self.closed_minutes
 
     def seconds_left(self, now: datetime) -> float:
-        """Return the time until the machine stops working. It is 0 outside the hours, and may be infinite."""
+        """Return the time until the machine stops working. The time is 0 outside the hours, and may be infinite."""
         minute = _minute_of_week(now)
         minutes = min(((closed - minute) % _WEEK_MINUTES for closed in self.closed_minutes), default=math.inf)
         return max(0, 60 * minutes - now.second)

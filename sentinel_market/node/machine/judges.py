@@ -23,7 +23,7 @@ class CourtState:
 
     Attributes:
         slashing: The job's compute classes in which the network slashes.
-        judges: The admitted verifiers that are online, and serve the job's model. The job's own may be among them.
+        judges: The admitted verifiers that are online, and serve the job's model. The job's verifier may be one.
         countersignatures, slashable_period: See `Deployment`.
     """
 
@@ -36,7 +36,7 @@ class CourtState:
 def require_judges(spec: JobSpec, court: CourtState, verifier: str) -> None:
     """Raise ConfigError unless a cheat can be slashed in each class of a job that has this verifier.
 
-    This builds the model's skeleton, so a verifier calls it in a child process.
+    This builds the model's skeleton, so a verifier calls this function in a child process.
     """
     for in_class in spec.by_class:
         obstacle = _find_obstacle(in_class, court, verifier)

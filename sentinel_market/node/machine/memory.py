@@ -72,7 +72,7 @@ def memory_plans(spec: TrainSpec, machine: Machine, role: ListedRole) -> tuple[M
 
 
 def find_judge_shortage(spec: TrainSpec, machine: Machine) -> str | None:
-    """Describe the memory that a judge lacks for the stages that it replays. Return None if they fit."""
+    """Describe the memory that a judge lacks for the stages to replay. Return None if the stages fit."""
     role: ListedRole = "verifier" if spec.parallelism.stages > 1 else "worker"
     return find_shortage(spec, machine, role)
 

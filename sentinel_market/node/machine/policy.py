@@ -1,7 +1,7 @@
 """The owner's policy for accepting jobs: minimum pay, resource limits, code, and access to models.
 
 Any job may use a public model, which is one whose weights this machine has downloaded without a token. Every other
-model serves only the submitters that the owner names, because a job's checkpoints and gradients reveal its weights.
+model serves only the submitters that the owner names, because a job's checkpoints and gradients reveal the weights.
 """
 
 from __future__ import annotations
@@ -52,10 +52,10 @@ class JobPolicy:
     """The price and the limits that the owner has set. Amounts are in base units.
 
     Attributes:
-        machine: This machine's measured speed and memory. Without it, the program does not advertise itself at the
+        machine: This machine's measured speed and memory. If None, the program does not advertise itself at the
             coordinator, and a worker times no step before a claim.
-        hourly_price: The pay that it asks for an hour of work.
-        has_default_price: Whether the owner has set no price. A worker then accepts less than it asks.
+        hourly_price: The pay that the program asks for an hour of work.
+        has_default_price: Whether the owner has set no price. A worker then accepts less than `hourly_price`.
         max_stake: The maximum stake that a worker reserves for a slot. None means no limit.
         private_submitters: The accounts whose jobs may use added folders, and gated or private models.
         max_disk_bytes: The disk quota of downloaded base models, and of a job's files with the kept states.
@@ -94,9 +94,9 @@ class JobPolicy:
         )
 
     def require_model_access(self, model: ModelSection, submitter: str) -> None:
-        """Check that this submitter's job may use a model here. It asks the Hub, and downloads nothing.
+        """Check that this submitter's job may use a model here. The check asks the Hub, and downloads nothing.
 
-        A job can still lie about the digest. The job's process finds that out when it downloads the weights.
+        A job can still lie about the digest. The job's process finds that out while downloading the weights.
 
         Raises:
             ConfigError: The model is not public, and the submitter is not among `private_submitters`.
@@ -133,7 +133,7 @@ class JobPolicy:
             raise ConfigError(f"it needs the compute class {wanted}, and this machine has {own}")
 
     def choose_class(self, spec: JobSpec) -> JobSpec:
-        """Return a job in the fastest of its classes that this machine has. Raises ConfigError if it has none.
+        """Return a job in the fastest class that the job and this machine share. Raises ConfigError if none is shared.
 
         A machine that lists no classes takes the portable class of a mixed job, which needs no probe.
         """
@@ -167,7 +167,7 @@ class JobPolicy:
 def require_public_model(model: ModelSection) -> None:
     """Check that the Hub serves a job's base model without a token, and that the job has the Hub's configuration.
 
-    This parses an untrusted configuration, so call it only in a job's child process.
+    This parses an untrusted configuration, so call this function only in a job's child process.
 
     Raises:
         ConfigError: The model is not public, or the configuration differs.

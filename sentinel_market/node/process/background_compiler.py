@@ -1,7 +1,7 @@
 """Compile the portable kernels while a worker or a verifier is idle.
 
 Until the compiled kernels have passed the self-test, jobs use eager kernels, which give the same bits. A GPU has
-usually compiled them before it was measured, so this mainly serves CPUs.
+usually compiled the kernels before its measurement, so this mainly serves CPUs.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _LOWEST_PRIORITY: Final = 19
 
 
 class BackgroundCompiler:
-    """Runs the self-test of the compiled kernels, and interrupts it whenever a job needs the device."""
+    """Runs the self-test of the compiled kernels, and interrupts the test whenever a job needs the device."""
 
     def __init__(self) -> None:
         self._num_jobs = 0
@@ -30,7 +30,7 @@ class BackgroundCompiler:
         self._compiling = threading.Lock()
 
     def run(self, device: str) -> None:
-        """Return when the self-test has an outcome. Call it in a daemon thread."""
+        """Return when the self-test has an outcome. Call this method in a daemon thread."""
         while True:
             with self._jobs_changed:
                 self._jobs_changed.wait_for(lambda: self._num_jobs == 0)
@@ -45,7 +45,7 @@ class BackgroundCompiler:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Keep the compiler stopped within the block, so that it takes no memory or time from a job."""
+        """Keep the compiler stopped within the block, so that compiling takes no memory or time from a job."""
         with self._jobs_changed:
             self._num_jobs += 1
             self._has_jobs.set()

@@ -1,4 +1,4 @@
-"""Download the evidence of a case into a folder, and judge it in a child process."""
+"""Download the evidence of a case into a folder, and judge the case in a child process."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ if TYPE_CHECKING:  # Downloading evidence needs no torch.
 
 
 def choose_reported_class(coordinator: CoordinatorClient, report: Report, spec: JobSpec) -> JobSpec:
-    """Return the job in the class in which a judge would replay a report, without downloading its tensors.
+    """Return the job in the class in which a judge would replay a report, without downloading the evidence.
 
     Evidence that states no class of the job counts as the main class, whose judges then refuse the report.
 
@@ -53,7 +53,7 @@ def choose_reported_class(coordinator: CoordinatorClient, report: Report, spec: 
 
 
 def pull_evidence(chain: ChainClient, coordinator: CoordinatorClient, report: Report, folder: Path) -> None:
-    """Download a report's evidence into a folder. If it is malformed, the readable parts are still written.
+    """Download a report's evidence into a folder. If the evidence is malformed, the readable parts are still written.
 
     Raises:
         RecoverableError: A part is missing or too large, or a server does not answer.

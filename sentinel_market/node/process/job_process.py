@@ -54,11 +54,11 @@ _running: set[JobProcess] = set()
 
 
 class RemoteStage(Stage):
-    """A proxy of a stage that computes in a `JobProcess`. Its methods raise the errors of `JobProcess.call`.
+    """A proxy of a stage that computes in a `JobProcess`. The proxy's methods raise the errors of `JobProcess.call`.
 
     Attributes:
-        key: The number by which the child knows the stage: its index, or `rank.PORTABLE_KEY`.
-        compute_seconds: The time of all its passes and local steps so far.
+        key: The number by which the child knows the stage: the stage's index, or `rank.PORTABLE_KEY`.
+        compute_seconds: The time of all the stage's passes and local steps so far.
     """
 
     def __init__(self, process: JobProcess, stage: int, specs: Sequence[ParameterSpec]) -> None:
@@ -75,7 +75,7 @@ class RemoteStage(Stage):
             self.parallel_microbatches = max(len(process.rank_devices), process.memory_plan.group)
 
     def _compute(self, function: Callable[..., T], *args: object, num_passes: int = 1) -> list[T]:
-        """Call a function of `rank` for this stage, and add its time to `compute_seconds`."""
+        """Call a function of `rank` for this stage, and add the call's time to `compute_seconds`."""
         start = time.monotonic()
         results = self.process.call(function, self.key, *args, num_passes=num_passes)
         self.compute_seconds += time.monotonic() - start

@@ -1,7 +1,7 @@
 """The functions that run in a job's child processes. `job_process.JobProcess` calls them, in the order below.
 
-There is one child, or *rank*, for each device. Everything that a job's model can influence happens here: parsing its
-configuration, building it, and computing with it.
+There is one child, or *rank*, for each device. Everything that a job's model can influence happens here: parsing the
+configuration, building the model, and computing.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ _ran_out_of_memory = False
 
 
 def enter_classes(wanted: Sequence[ComputeClass], device: str, implementation: Implementation | None) -> dict[str, str]:
-    """Apply the settings of a job's classes, check that this process is in them, and return the first class's fields.
+    """Apply a job's compute classes, check that this process belongs to each, and return the first class's fields.
 
     A process can be in a native class and the portable class at once, as no native setting affects portable results.
 
@@ -101,7 +101,7 @@ def enter_classes(wanted: Sequence[ComputeClass], device: str, implementation: I
 
 
 def admit_job(spec: JobSpec, policy: ModelPolicy | None, role: Role, num_ranks: int) -> MemoryPlan:
-    """Check that the owner allows the job's model and that it fits in memory. Return the memory plan.
+    """Check that the owner allows the job's model and that the model fits in memory. Return the memory plan.
 
     Raises:
         ConfigError: The model is not public, or cannot be trained. The subclass JobUnavailableError means that too
@@ -122,7 +122,7 @@ def admit_job(spec: JobSpec, policy: ModelPolicy | None, role: Role, num_ranks: 
 
 
 def fetch_base_model(spec: JobSpec, stage: int | None, policy: ModelPolicy | None) -> None:
-    """Put the weights of one stage into the store, or of all stages if it is None. See `require_base_model`."""
+    """Put the weights of one stage into the store, or of all stages for None. See `require_base_model`."""
     require_base_model(
         spec.model,
         stage,
@@ -161,7 +161,7 @@ def join_ranks(rendezvous_file: str, pids: Sequence[int]) -> None:
 def build_stage(
     spec: JobSpec, stage: int, group: int = memory.RESIDENT, role: Role = "verifier"
 ) -> tuple[ParameterSpec, ...]:
-    """Put this rank's part of a stage on its device, and return the stage's trained parameters.
+    """Put this rank's part of a stage on the rank's device, and return the stage's trained parameters.
 
     A mixed job's stage is built once for each class.
 
