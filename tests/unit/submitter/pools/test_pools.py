@@ -283,3 +283,8 @@ def test_a_backer_can_bring_its_own_tokenizer(opened: Quote, tmp_path: Path, blo
     byte_tokenizer().save_pretrained(fetch_sources(history, tmp_path).model)
     _, folder = prepare_base(opened.spec, fetch_sources(history, tmp_path), merge=False)
     assert len(load_tokenizer(folder)) == len(byte_tokenizer())
+
+
+def test_the_quote_blames_a_long_round_time_and_not_the_verifier() -> None:
+    summary = summary_text(quote(replicas=2, local_steps=4, steps=40, round_seconds=600, **OPEN))
+    assert "wait longest for the fixed end of a pool's round" in summary
