@@ -45,7 +45,7 @@ class _FalseGradient(_CheatingTrainer):
         return _GRADIENT_ATTACKS[self.attack](change) if self.is_lying else change
 
 
-class _FlippedActivations(_CheatingTrainer):
+class FlippedActivations(_CheatingTrainer):
     """Flips the sign of the activations. This attack of the SENTINEL paper keeps their norm."""
 
     def compute_outputs(
@@ -62,7 +62,7 @@ class _FlippedActivations(_CheatingTrainer):
 
 CHEATING_TRAINERS: Final[dict[str, type[_CheatingTrainer]]] = {
     **dict.fromkeys(_GRADIENT_ATTACKS, _FalseGradient),
-    "flip-activations": _FlippedActivations,
+    "flip-activations": FlippedActivations,
 }
 
 

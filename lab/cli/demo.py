@@ -79,19 +79,19 @@ def demo_run(context: CommandContext, *, out: Path) -> None:
 @click.option(
     "--report",
     type=click.Path(path_type=Path, exists=True, file_okay=False),
-    help="Start no swarm, and report the run in this folder again.",
+    help="Start no network, and report the run in this folder again.",
 )
 @_out_option
 def real_run(
     context: CommandContext, *, tokens: str, text: tuple[Path, ...], keep: bool, report: Path | None, out: Path
 ) -> None:
-    """Let a pool pay a swarm to train a small model on English text, and compare it with a local run.
+    """Let a pool pay two pipelines on home links to train a small model, and compare it with two local runs.
 
-    This takes about an hour, and needs PostgreSQL, SeaweedFS and Chromium. The exit code is 0 only if the run
-    finishes as a successor, only the cheat loses stake, and the money adds up on the chain.
+    This takes over an hour, and needs PostgreSQL, SeaweedFS and Chromium. The exit code is 0 only if the job is a
+    success, only the cheat loses stake, and the money adds up on the chain.
     """
     from lab.demo.real_run.report import read_finished, write_report
-    from lab.demo.real_run.run import run_swarm
+    from lab.demo.real_run.run import run_pipelines
     from lab.demo.real_run.summary import find_failures
     from lab.demo.run import conclude
     from sentinel_market.cli.tuning import open_terminal
@@ -99,7 +99,8 @@ def real_run(
 
     terminal = open_terminal(context)
     with interruptible():
-        folder = report or run_swarm(out, text, terminal, tokens=tokens, keep=keep)
-        summary, money = read_finished(folder)
-        terminal.print(f"\n{write_report(folder, summary, money)}\n\nThe models and the pictures are in {folder}")
-        conclude(context, folder, summary, failures=find_failures(summary, money))
+        folder = report or run_pipelines(out, text, terminal, tokens=tokens, keep=keep)
+        summary = read_finished(folder)
+        terminal.print("Training the two local runs, unless they are there ...")
+        terminal.print(f"\n{write_report(folder, summary)}\n\nThe models and the pictures are in {folder}")
+        conclude(context, folder, summary, failures=find_failures(summary))

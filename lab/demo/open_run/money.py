@@ -48,6 +48,7 @@ class Money(BaseModel):
         """The amounts that must add up to the pledges."""
         return {
             "workers": sum(pay["released"] for pay in self.workers.values()),
+            "burnt": sum(pay.get("burnt", 0) for pay in self.workers.values()),
             "verifier": self.verifier_pay,
             "fees": self.fees,
             "refunds": sum(backer.refund for backer in self.backers),

@@ -1,1 +1,1 @@
-"""`make real-run`: a pool pays a swarm to train a model on English novels for an hour. Start with `run.py`."""
+"""`make real-run`: a pool pays replicated pipelines to train a model on English novels. Start with `run.py`."""

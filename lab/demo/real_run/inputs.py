@@ -20,11 +20,11 @@ from sentinel_market.utils.errors import UserError
 MODEL: Final = "small-llama"
 TRAIN: Final = "train.jsonl"
 VALIDATION: Final = "validation.jsonl"
-_BATCH_SIZE: Final = 16
-_SEQ_LEN: Final = 128
-STEP_TOKENS: Final = _BATCH_SIZE * _SEQ_LEN
-RECIPE: Final = (f"--batch-size={_BATCH_SIZE}", "--eval-steps=100", "--eval-sequences=64", "--device=cpu")
-"""The options that the swarm and the local run share."""
+REPLICAS: Final = 2
+STAGES: Final = 3
+BATCH_SIZE: Final = 24
+SEQ_LEN: Final = 128
+STEP_TOKENS: Final = BATCH_SIZE * SEQ_LEN
 _CONFIG: Final = {
     "model_type": "llama",
     "vocab_size": 2048,
@@ -32,7 +32,7 @@ _CONFIG: Final = {
     "intermediate_size": 512,
     "num_hidden_layers": 4,
     "num_attention_heads": 4,
-    "max_position_embeddings": _SEQ_LEN,
+    "max_position_embeddings": SEQ_LEN,
 }
 _END: Final = "<|end|>"
 _PASSAGE_CHARACTERS: Final = 2000
@@ -41,6 +41,12 @@ _PACKAGE: Final = "r-cran-janeaustenr"
 _DATABASE: Final = "usr/lib/R/site-library/janeaustenr/data/Rdata.rdb"
 _DATABASE_SHA256: Final = "8fb5198960d0da724b1562f96e4221e5c1b41ff455000280b02c55980c3d8f21"
 _OTHER_TEXT: Final = "pass text files of your own with --text"
+
+
+def list_tune_arguments(folder: Path) -> list[str]:
+    """Return the arguments of `sentinel` that the job and its baselines share, for a folder of `write_inputs`."""
+    arguments = ["tune", str(folder / MODEL), str(folder / TRAIN), f"--validation={folder / VALIDATION}"]
+    return [*arguments, "--eval-steps=64", "--eval-sequences=64", "--device=cpu"]
 
 
 def fetch_novels() -> list[str]:

@@ -4,26 +4,27 @@ from __future__ import annotations
 
 import shutil
 import subprocess
-import sys
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
 from pydantic import BaseModel
 
 import sentinel_market
-from lab.demo.open_run.money import Money
+from lab.demo.real_run.baselines import BATCH_SIZES, train_baselines
 from lab.demo.real_run.figure import draw_figure
-from lab.demo.real_run.inputs import MODEL, RECIPE, STEP_TOKENS, TRAIN, VALIDATION
-from lab.demo.real_run.summary import SUMMARY_FILE, Summary
+from lab.demo.real_run.inputs import BATCH_SIZE, SEQ_LEN, VALIDATION
+from lab.demo.real_run.summary import SUMMARY_FILE, JobSummary, Summary
 from sentinel_market.cli.output import format_table
 from sentinel_market.train.evaluation.inference import generate_text
-from sentinel_market.train.output.record import RECORD_FILE, read_record
+from sentinel_market.train.output.record import read_record
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import FatalError, UserError
 from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.text import format_count
 
-SWARM: Final = "swarm"
-LOCAL: Final = "local"
+PIPELINES: Final = "pipelines"
+"""The folder of the job's model."""
 _PROMPTS: Final = ("It was", "She could not", '"I am')
 _SAMPLE_TOKENS: Final = 40
 
@@ -35,12 +36,6 @@ class Quality(BaseModel):
     samples: list[str]
 
 
-def list_local_arguments(folder: Path, steps: int) -> list[str]:
-    """Return the arguments of `sentinel` that train one replica with the swarm's recipe and optimizer."""
-    arguments = ["tune", str(folder / MODEL), str(folder / TRAIN), f"--validation={folder / VALIDATION}", *RECIPE]
-    return [*arguments, f"--steps={steps}", "--optimizer=muon", f"--out={folder / LOCAL}", "--local", "--yes"]
-
-
 def take_screenshot(folder: Path, url: str) -> None:
     """Save the run's page. The first call records the coordinator's answers, and later calls replay them."""
     script = Path(__file__).with_name("screenshot.mjs")
@@ -49,35 +44,38 @@ def take_screenshot(folder: Path, url: str) -> None:
         raise FatalError(f"Chromium has taken no screenshot of {url}; see its error above")
 
 
-def read_finished(folder: Path) -> tuple[Summary, Money]:
-    """Return a run's raw results. Raises UserError unless its swarm has finished."""
+def read_finished(folder: Path) -> Summary:
+    """Return a run's raw results. Raises UserError unless its job has finished."""
     file = folder / SUMMARY_FILE
     summary = Summary.model_validate_json(file.read_bytes()) if file.exists() else Summary()
     if summary.money is None:
         raise UserError(f"{folder} has no finished run; name a folder that `make real-run` has completed")
-    return summary, summary.money
+    return summary
 
 
-def write_report(folder: Path, summary: Summary, money: Money) -> str:
-    """Write report.txt and the pictures, and return the report. Raises FatalError if a command fails."""
-    if not (folder / LOCAL / RECORD_FILE).exists():
-        command = [sys.executable, "-m", "sentinel_market", *list_local_arguments(folder, summary.steps)]
-        if subprocess.run(command, stdout=sys.stderr, check=False).returncode:
-            raise FatalError(f"the local run has failed; go on with --report {folder}")
+def write_report(folder: Path, summary: Summary) -> str:
+    """Write report.txt and the pictures of a finished run, and return the report. Raises FatalError."""
+    job, money = summary.job, summary.money
+    assert job is not None
+    assert money is not None
     if not (folder / "page-run.png").exists():
         take_screenshot(folder, summary.page_url)
-    points = read_record(folder / LOCAL).validation
-    local_losses = {point.steps: point.loss for point in points if point.loss is not None}
-    write_atomically(folder / "real-run.svg", draw_figure(summary, local_losses))
+    train_baselines(folder, job)
+    curves = {}
+    paragraphs = []
+    for name, batch_size in {PIPELINES: BATCH_SIZE, **BATCH_SIZES}.items():
+        points = read_record(folder / name).validation
+        curves[name] = {point.steps * batch_size * SEQ_LEN: point.loss for point in points if point.loss is not None}
+        paragraphs.append(_describe_model(folder, name, curves[name]))
+    write_atomically(folder / "real-run.svg", draw_figure(curves, job.rounds, summary.events, cheat=summary.cheat))
 
-    paragraphs = [_describe_model(folder, SWARM), _describe_model(folder, LOCAL)]
-    paragraphs += [_describe_jobs(summary), _describe_bill(summary), money.describe()]
+    paragraphs += [_describe_job(job), _describe_traffic(summary), _describe_bill(summary, job), money.describe()]
     report = "\n\n".join(paragraphs)
     write_atomically(folder / "report.txt", report + "\n")
     return report
 
 
-def _describe_model(folder: Path, name: str) -> str:
+def _describe_model(folder: Path, name: str, curve: Mapping[int, float]) -> str:
     model = folder / name
     file = folder / f"{name}.json"
     if not file.exists():  # Samples are random. The first ones are kept, so that nobody picks them.
@@ -86,34 +84,40 @@ def _describe_model(folder: Path, name: str) -> str:
         samples = [generate_text(model, prompt, max_tokens=_SAMPLE_TOKENS).transcript for prompt in _PROMPTS]
         write_atomically(file, Quality(loss=loss, samples=samples).model_dump_json(indent=2))
     quality = Quality.model_validate_json(file.read_bytes())
-    steps = read_record(model).end.steps
-    title = f"{name}: {steps:,} steps, {steps * STEP_TOKENS:,} tokens, validation loss {quality.loss:.3f}"
+    tokens = max(curve)
+    title = f"{name}: {tokens:,} tokens, validation loss {curve[tokens]:.3f}, all held-out text {quality.loss:.3f}"
     return "\n  ".join([title, *map(repr, quality.samples)])
 
 
-def _describe_jobs(summary: Summary) -> str:
-    lines = []
-    for number, job in enumerate(summary.jobs, start=1):
-        num_updates = sum(map(len, job.rounds))
-        pay = ", ".join(f"{steps:,} {state}" for state, steps in job.pay.items() if steps)
-        lines += [
-            f"Job {number}: {job.recorded_steps:,} of {job.planned_steps:,} steps in {len(job.rounds)} rounds.",
-            f"  {num_updates} updates, and {job.proven_audits} of {job.owed_audits} owed audits. Steps: {pay}.",
-        ]
-        for name, trigger in job.findings.items():
-            lines.append(f"  {name} failed an audit ({trigger}), and lost {show_amount(job.lost_stake.get(name, 0))}.")
-    lines += [
-        f"Workers sent the coordinator {summary.uploaded_bytes:,} bytes, and got {summary.coordinator_bytes:,}.",
-        f"S3 served {summary.store_bytes:,} bytes. {summary.num_cuts} connections were cut.",
+def _describe_job(job: JobSummary) -> str:
+    num_rounds = sum(bool(round_.slots) for round_ in job.rounds)
+    pay = ", ".join(f"{steps:,} {state}" for state, steps in job.pay.items() if steps)
+    lines = [
+        f"The job is {job.verdict}: {job.recorded_steps:,} of {job.planned_steps:,} steps in {num_rounds} rounds.",
+        f"{job.num_updates} updates have {job.mean_update_steps:.1f} steps on average. Steps of all stages: {pay}.",
+        f"{job.proven_audits} of {job.owed_audits} owed audits are proven.",
     ]
-    return "\n".join(lines)
+    for number, round_ in enumerate(job.rounds, start=1):
+        notes = [f"{name} has {format_count(count, 'strike')}." for name, count in round_.strikes.items()]
+        notes += [f"{name} is dropped: {reason}." for name, reason in round_.dropped.items()]
+        if round_.left_out:
+            notes.append(f"The merge leaves out {', '.join(round_.left_out)}.")
+        if notes:
+            lines.append(f"Record {number}: {' '.join(notes)}")
+    for name, trigger in job.findings.items():
+        lines.append(f"{name} failed an audit ({trigger}), and lost {show_amount(job.lost_stake.get(name, 0))}.")
+    return "\n  ".join(lines)
 
 
-def _describe_bill(summary: Summary) -> str:
-    bill = summary.jobs[-1].cost
-    rows = [(part, show_amount(quoted), show_amount(bill[part])) for part, quoted in summary.quoted_cost.items()]
+def _describe_traffic(summary: Summary) -> str:
+    rows = [(kind, f"{sent:,}", f"{summary.received_bytes[kind]:,}") for kind, sent in summary.sent_bytes.items()]
+    table = format_table(("BYTES OF THE WORKERS", "SENT", "RECEIVED"), rows)
+    return f"{table}\n{summary.num_cuts} connections were cut."
+
+
+def _describe_bill(summary: Summary, job: JobSummary) -> str:
+    rows = [(part, show_amount(quoted), show_amount(job.cost[part])) for part, quoted in summary.quoted_cost.items()]
     accepted_at = max(event.time for event in summary.events if event.steps == 0)
-    trained_at = min(event.time for event in summary.events if event.steps == summary.steps)
-    rows.append(("steps", f"{summary.jobs[0].planned_steps:,}", f"{summary.steps:,}"))
+    trained_at = min(event.time for event in summary.events if event.steps == job.recorded_steps)
     rows.append(("minutes", f"{summary.quoted_seconds / 60:.0f}", f"{(trained_at - accepted_at) / 60:.0f}"))
     return format_table(("", "QUOTE", "BILL"), rows)

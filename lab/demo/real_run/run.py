@@ -9,8 +9,9 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 from unittest import mock
@@ -19,12 +20,19 @@ from lab.demo.open_run.cast import BACKERS, ORGANIZER, POOL
 from lab.demo.open_run.money import read_money
 from lab.demo.open_run.people import NUM_PEERS, People
 from lab.demo.open_run.run import Tell, fund_pool, refund_backers
-from lab.demo.real_run.inputs import MODEL, RECIPE, TRAIN, VALIDATION, fetch_novels, write_inputs
-from lab.demo.real_run.report import SWARM, list_local_arguments, take_screenshot
-from lab.demo.real_run.summary import CHEAT, SUMMARY_FILE, Event, Summary, read_job
+from lab.demo.real_run.inputs import (
+    BATCH_SIZE,
+    REPLICAS,
+    STAGES,
+    fetch_novels,
+    list_tune_arguments,
+    write_inputs,
+)
+from lab.demo.real_run.report import PIPELINES, take_screenshot
+from lab.demo.real_run.summary import SUMMARY_FILE, Event, Summary, count_traffic, read_job
 from lab.demo.run import make_run_folder
 from sentinel_market.network.join import parse_join_line
-from sentinel_market.protocol.market import Lease
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.submitter.following.history import JobHistory
 from sentinel_market.train.terminal import Terminal
 from sentinel_market.utils.amounts import show_amount
@@ -35,25 +43,28 @@ from testbed.cutting_proxy import CuttingProxy
 from testbed.network import LabNetwork
 from testbed.ports import find_free_port
 from testbed.servers import find_postgres, find_seaweedfs, run_postgres, run_seaweedfs
+from testbed.shaping_proxy import ShapingProxy
 
 _POOL_OPTIONS: Final = (
     "--crowdfund=1d",
     "--title=A small model that writes English",
-    "--replicas=4",
-    # The quote would fit these to the measured speeds, but it cannot know that all programs share this machine.
-    "--local-steps=16",
-    "--round-seconds=120",
-    "--timeout-seconds=600",
+    f"--replicas={REPLICAS}",
+    f"--stages={STAGES}",
+    f"--batch-size={BATCH_SIZE}",
 )
-_WORKERS: Final = ("worker-1", "worker-2", "worker-3", "worker-4", CHEAT)
+_FIRST_WORKERS: Final = tuple(f"worker-{number + 1}" for number in range(REPLICAS * STAGES))
+_NEWCOMER: Final = f"worker-{len(_FIRST_WORKERS) + 1}"
 _NUM_VERIFIERS: Final = 2
+_HOME_LINK: Final = {"uplink": 20e6, "downlink": 100e6, "round_trip": 0.05}
 _CUT_BYTES: Final = 12_000_000
-"""No checkpoint passes in one connection."""
+"""No checkpoint of the whole model passes in one connection."""
+_CRASH_DELAY_SECONDS: Final = 4
+"""This long after a record, the next round is under way."""
 _POLL_SECONDS: Final = 3
 _PATIENCE_SECONDS: Final = 1800
 
 
-def run_swarm(out: Path, files: Sequence[Path], terminal: Terminal, *, tokens: str, keep: bool) -> Path:
+def run_pipelines(out: Path, files: Sequence[Path], terminal: Terminal, *, tokens: str, keep: bool) -> Path:
     """Play the run in a new folder below `out`, and return that folder. See `sentinel-lab real-run --help`.
 
     Raises:
@@ -74,7 +85,7 @@ def run_swarm(out: Path, files: Sequence[Path], terminal: Terminal, *, tokens: s
             run.play(tokens)
         finally:
             if keep:
-                tell(f"{sys.exception() or 'The run is over'}. Press Enter to stop the network.")
+                tell(f"{str(sys.exception() or '') or 'The run is over'}. Press Enter to stop the network.")
                 sys.stdin.readline()
     return folder
 
@@ -95,70 +106,69 @@ def _start_network(folder: Path, tell: Tell) -> Iterator[RealRun]:
         seaweed = stack.enter_context(run_seaweedfs(folder / "store"))
         stack.enter_context(mock.patch.dict(os.environ, seaweed.environment))
         port = find_free_port()
-        worker_link = stack.enter_context(CuttingProxy(port, cut_after=_CUT_BYTES))
-        # A presigned URL covers the host, so all parties share this proxy.
-        store_link = stack.enter_context(CuttingProxy(seaweed.port, cut_after=_CUT_BYTES))
-        options = {
-            "port": port,
-            "database": postgres.url(),
-            "blobs": seaweed.create_prefix(),
-            "store_url": store_link.url,
-            "faucet_cap": "3",
-        }
+        options = {"port": port, "database": postgres.url(), "blobs": seaweed.create_prefix(), "faucet_cap": "3"}
         network = LabNetwork(folder, verifiers=_NUM_VERIFIERS, workers=NUM_PEERS, min_pay=None, options=options)
+        # Each worker has a home link of its own, which ends at the proxy that cuts and counts.
+        cutter = stack.enter_context(CuttingProxy(port, cut_after=_CUT_BYTES))
+        links = {}
+        for name in (*_FIRST_WORKERS, _NEWCOMER):
+            links[name] = stack.enter_context(ShapingProxy(cutter.server_address[1], **_HOME_LINK))
         stack.enter_context(network)
         people = stack.enter_context(closing(People(network)))
-        yield stack.enter_context(closing(RealRun(people, tell, worker_link=worker_link, store_link=store_link)))
+        yield stack.enter_context(closing(RealRun(people, tell, links=links, cutter=cutter)))
 
 
 class RealRun:
     """Plays the run's story, and writes the summary again after each event."""
 
-    def __init__(self, people: People, tell: Tell, *, worker_link: CuttingProxy, store_link: CuttingProxy) -> None:
+    def __init__(self, people: People, tell: Tell, *, links: Mapping[str, ShapingProxy], cutter: CuttingProxy) -> None:
         self._people = people
         self._network = people.network
         self._folder = people.network.directory
         self._print = tell
-        self._worker_link = worker_link
-        self._store_link = store_link
-        self._histories: list[JobHistory] = []
+        self._links = links
+        self._cutter = cutter
+        self._history: JobHistory | None = None
         self._summary = Summary()
 
     def close(self) -> None:
-        """Close the connections to the coordinator."""
-        for history in self._histories:
-            history.coordinator.close()
+        """Close the connection to the coordinator."""
+        if self._history:
+            self._history.coordinator.close()
 
     def play(self, tokens: str) -> None:
         """Fund and train the model. Raises FatalError if a command fails, or if the run stalls."""
         self._open_pool(tokens)
         fund_pool(self._people, self._network.reader.pools.get_pool(POOL), self._tell)
-        self._train_first_job()
-        self._continue()
-        # Only now is it known how many steps the pool's money buys.
-        steps = self._histories[0].job.recorded_steps + self._histories[1].job.terms.steps
-        self._people.start("local", *list_local_arguments(self._folder, steps))
-        self._train_successor()
-        self._collect()
-        self._tell("Waiting for the local run ...")
-        while self._network.exit_code("local") is None:
-            time.sleep(_POLL_SECONDS)
+        history = self._follow_job()
+        self._train_until(history, percent=25)
+        self._cheat(history)
+        self._train_until(history, percent=60)
+        self._crash(history)
+        self._wait(lambda: history.job.is_settled, "the last settlement")
+        self._tell("The job is trained and settled.")
+        self._collect(history)
 
     def _open_pool(self, tokens: str) -> None:
-        people, folder = self._people, self._folder
+        people = self._people
         self._network.start_verifiers()
-        self._join("worker-1")
-        self._join("worker-2")
-        self._wait(lambda: people.count_listings() == _NUM_VERIFIERS + 2, "the first listings")
+        self._wait(lambda: people.count_listings() == _NUM_VERIFIERS, "the verifiers")
+        # A worker measures its machine and its link when it joins, so the workers come one by one.
+        for number, name in enumerate(_FIRST_WORKERS, start=1):
+            self._join(name)
+            people.wait_for(partial(self._are_online, _NUM_VERIFIERS + number), f"the listing of {name}")
 
-        arguments = ["tune", str(folder / MODEL), str(folder / TRAIN), f"--validation={folder / VALIDATION}", *RECIPE]
-        arguments += [*_POOL_OPTIONS, f"--tokens={tokens}", f"--network={people.join_line}", f"--out={folder / 'out'}"]
+        arguments = [*list_tune_arguments(self._folder), *_POOL_OPTIONS, f"--tokens={tokens}"]
+        arguments += [f"--network={people.join_line}", f"--out={self._folder / 'out'}"]
         self._read_quote(arguments)
         people.start(ORGANIZER, *arguments, "--yes")
         self._wait(self._network.reader.pools.pool_count, "the pool")
         target = self._network.reader.pools.get_pool(POOL).target
         self._summary.page_url = f"{self._network.url}/#/run/{POOL}"
         self._tell(f"The organizer asks for {show_amount(target)}. Watch the run at {self._summary.page_url}")
+
+    def _are_online(self, count: int) -> bool:
+        return self._people.count_listings() >= count
 
     def _read_quote(self, arguments: Sequence[str]) -> None:
         command = [sys.executable, "-m", "sentinel_market", *arguments, "--dry-run", "--json"]
@@ -170,66 +180,58 @@ class RealRun:
         self._summary.quoted_cost = {part: int(amount) for part, amount in quote["cost"].items()}
         self._summary.quoted_seconds = quote["seconds"]
 
-    def _train_first_job(self) -> None:
-        self._follow_next_job()
-        self._train_until(percent=2)
-        self._network.kill(ORGANIZER)
-        self._tell("The organizer goes offline.")
+    def _follow_job(self) -> JobHistory:
+        chain = self._network.reader
+        self._wait(lambda: chain.pools.get_pool(POOL).accepted_jobs, "an accepted job")
+        job = chain.pools.get_pool(POOL).accepted_jobs[0]
+        self._history = JobHistory(chain, self._people.connect(next(iter(BACKERS))), job.id)
+        self._tell(f"The verifier accepts job {job.number}, with {job.terms.steps:,} steps.")
+        return self._history
 
-        self._join(CHEAT)
-        self._wait_until_paid(CHEAT)
-        self._train_until(percent=10)
-        self._people.send_signal(CHEAT, signal.SIGUSR1)
-        self._tell(f"{CHEAT} starts to negate its updates. The verifier is not told.")
-        self._wait(lambda: any(lease.slashed for lease in self._list_leases(CHEAT)), "the slash")
-        self._tell(f"{CHEAT} is slashed and banned.", label="The cheat is slashed")
+    def _cheat(self, history: JobHistory) -> None:
+        """Let the middle stage of the first pipeline lie, and replace it once it is slashed."""
+        lease, cheat = self._find_holder(history, replica=0, stage=1)
+        self._summary.cheat = cheat
+        self._people.send_signal(cheat, signal.SIGUSR1)
+        self._tell(f"{cheat} negates its activations from its next round on. The verifier is not told.")
+        self._wait(lambda: lease in history.slashes, "the slash")
+        self._tell(f"{cheat} is slashed and banned.", label="The cheat is slashed")
+        self._join(_NEWCOMER)
 
-        self._join("worker-3")
-        self._train_until(percent=33)
-        self._people.send_signal("worker-2", signal.SIGTERM)
-        self._tell("worker-2 leaves for good.")
-        self._train_until(percent=40)
+    def _crash(self, history: JobHistory) -> None:
+        """Kill the last stage of the second pipeline while it computes, and start it again."""
+        _, name = self._find_holder(history, replica=1, stage=STAGES - 1)
+        time.sleep(_CRASH_DELAY_SECONDS)
+        self._network.kill(name)
+        self._network.restart(name)
+        self._tell(f"{name} crashes, and starts again.", label="A worker crashes")
 
-    def _continue(self) -> None:
-        number = self._histories[0].job.number
-        self._run(ORGANIZER, "job", "close", number)
-        self._tell("The organizer closes the job, and continues the run.")
-        self._people.start(ORGANIZER, "job", "continue", number, f"--out={self._folder / 'out'}", "--yes")
-        self._follow_next_job(label="The run continues as a successor")
+    def _find_holder(self, history: JobHistory, *, replica: int, stage: int) -> tuple[LeaseId, str]:
+        """Return the lease and the name of a slot's worker, once the slot has one."""
+        slot = replica * STAGES + stage
+        self._wait(lambda: any(lease.slot == slot for lease in history.job.holders), f"a worker for slot {slot}")
+        lease = next(lease for lease in history.job.holders.values() if lease.id.slot == slot)
+        return lease.id, self._get_names()[lease.worker]
 
-    def _train_successor(self) -> None:
-        self._train_until(percent=50)
-        self._join("worker-4")
+    def _get_names(self) -> dict[str, str]:
+        """Return the name of each worker that has an account, by that account."""
+        return {account: name for name in self._links if (account := self._people.find_account(name))}
 
-        self._train_until(percent=60)
-        self._people.sleep("worker-3")
-        self._tell("worker-3 falls asleep.")
-        self._wait(lambda: not self._is_training("worker-3"), "the drop of worker-3")
-        self._people.wake("worker-3")
-        self._tell("worker-3 has lost its slot, and wakes up.")
-
-        self._train_until(percent=80)
-        self._network.kill("worker-1")
-        self._network.restart("worker-1")
-        self._tell("worker-1 crashes, and starts again.")
-        self._wait(lambda: self._histories[-1].job.is_settled, "the last settlement")
-        self._tell("The run is trained and settled.")
-
-    def _collect(self) -> None:
+    def _collect(self, history: JobHistory) -> None:
         people = self._people
         self._wait(lambda: self._network.exit_code(ORGANIZER) == 0, "the organizer's result")
         backer = next(reversed(BACKERS))
-        self._run(backer, "job", "pull", self._histories[-1].job.number, self._folder / SWARM)
-        self._run(backer, "model", "verify", self._folder / SWARM, "--chain")
+        self._run(backer, "job", "pull", history.job.number, self._folder / PIPELINES)
+        self._run(backer, "model", "verify", self._folder / PIPELINES, "--chain")
         self._tell(f"{backer} pulls the model, and verifies it against the chain.")
-        self._summary.money = read_money(people, _WORKERS, refund_backers(people, self._tell))
+        self._summary.job = read_job(history, self._get_names())
+        self._summary.money = read_money(people, list(self._links), refund_backers(people, self._tell))
         self._save()
         take_screenshot(self._folder, self._summary.page_url)
 
     def _join(self, name: str) -> None:
-        line = f"{self._worker_link.url}#{parse_join_line(self._people.join_line).digest}"
-        program = ["lab.demo.open_run.machine", name] if name == CHEAT else ["sentinel_market"]
-        command = [*program, "join", line, f"--name={name}", "--device=cpu", "--yes"]
+        line = f"{self._links[name].url}#{parse_join_line(self._people.join_line).digest}"
+        command = ["lab.demo.real_run.machine", "join", line, f"--name={name}", "--device=cpu", "--yes"]
         self._network.start_stranger(name, command, num_peers=NUM_PEERS)
         self._tell(f"{name} joins.")
 
@@ -237,40 +239,23 @@ class RealRun:
         self._people.start(name, *words)
         self._wait(lambda: self._network.exit_code(name) == 0, f"the command of {name}")
 
-    def _follow_next_job(self, *, label: str = "") -> None:
-        chain = self._network.reader
-        self._wait(lambda: len(chain.pools.get_pool(POOL).accepted_jobs) > len(self._histories), "an accepted job")
-        job = chain.pools.get_pool(POOL).accepted_jobs[-1]
-        self._histories.append(JobHistory(chain, self._people.connect(next(iter(BACKERS))), job.id))
-        self._tell(f"The verifier accepts job {job.number}, with {job.terms.steps:,} steps.", label=label)
-
-    def _list_leases(self, name: str) -> list[Lease]:
-        account = self._people.find_account(name)
-        return [lease for lease in self._histories[-1].leases.values() if lease.worker == account]
-
-    def _is_training(self, name: str) -> bool:
-        return any(lease.id in self._histories[-1].job.holders for lease in self._list_leases(name))
-
-    def _wait_until_paid(self, name: str) -> None:
-        self._wait(lambda: any(lease.earned for lease in self._list_leases(name)), f"an update of {name}")
-
-    def _train_until(self, *, percent: int) -> None:
-        steps = self._histories[0].job.terms.steps * percent // 100
-        self._wait(lambda: self._steps >= steps or self._histories[-1].job.has_ended, f"step {steps}")
+    def _train_until(self, history: JobHistory, *, percent: int) -> None:
+        steps = history.job.terms.steps * percent // 100
+        self._wait(lambda: self._steps >= steps or history.job.has_ended, f"step {steps}")
 
     @property
     def _steps(self) -> int:
-        return sum(history.job.recorded_steps for history in self._histories)
+        return self._history.job.recorded_steps if self._history else 0
 
     def _wait(self, condition: Callable[[], object], what: str) -> None:
         """Follow the run until a condition holds. Each recorded round renews the patience."""
         steps = self._steps
         deadline = time.monotonic() + _PATIENCE_SECONDS
         while time.monotonic() < deadline:
-            self._people.require_alive()
+            self._network.require_alive(except_for=[self._summary.cheat])  # A banned worker exits.
             with suppress(RecoverableError):
-                for history in self._histories:
-                    history.refresh()
+                if self._history:
+                    self._history.refresh()
                 if self._steps > steps:
                     steps = self._steps
                     deadline = time.monotonic() + _PATIENCE_SECONDS
@@ -287,10 +272,6 @@ class RealRun:
 
     def _save(self) -> None:
         summary = self._summary
-        names = {self._people.find_account(name): name for name in _WORKERS}
-        summary.jobs = [read_job(history, names) for history in self._histories if history.rounds]
-        summary.uploaded_bytes = self._worker_link.sent
-        summary.coordinator_bytes = self._worker_link.received
-        summary.store_bytes = self._store_link.received
-        summary.num_cuts = self._worker_link.num_cuts + self._store_link.num_cuts
+        summary.sent_bytes, summary.received_bytes = count_traffic(self._cutter.exchanges)
+        summary.num_cuts = self._cutter.num_cuts
         write_atomically(self._folder / SUMMARY_FILE, summary.model_dump_json(indent=2) + "\n")

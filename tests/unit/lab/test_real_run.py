@@ -10,58 +10,67 @@ import pytest
 from lab.demo.open_run.money import BackerSummary, Money
 from lab.demo.real_run.figure import draw_figure
 from lab.demo.real_run.inputs import TRAIN, VALIDATION, write_inputs
-from lab.demo.real_run.summary import CHEAT, JobSummary, Summary, find_failures
+from lab.demo.real_run.summary import JobSummary, Round, Summary, count_traffic, find_failures
 from sentinel_market.utils.errors import UserError
+from testbed.cutting_proxy import Exchange
 
-FIRST = JobSummary(
-    planned_steps=64,
+CHEAT = "worker-2"
+JOB = JobSummary(
+    planned_steps=32,
     recorded_steps=32,
-    verdict="unfinished",
-    rounds=[{"worker-1": 16, CHEAT: 16}],
+    verdict="success",
+    rounds=[Round(total_steps=32, slots={"worker-1": 0, CHEAT: 1}, left_out=[CHEAT], dropped={}, strikes={CHEAT: 3})],
     validation={0: 8.0, 32: 5.0},
     owed_audits=2,
     proven_audits=2,
     pay={"released": 1, "returned": 1},
     findings={CHEAT: "random audit"},
     lost_stake={CHEAT: 5},
-    cost={"total": 50},
+    cost={"total": 99},
 )
-SUCCESSOR = FIRST.model_copy(update={"verdict": "success", "validation": {64: 4.25}, "cost": {"total": 99}})
-SUMMARY = Summary(jobs=[FIRST, SUCCESSOR], num_cuts=1)
 MONEY = Money(
     backers=[BackerSummary(name="backer-1", pledge=100, refund=1)],
-    workers={"worker-1": {"released": 60}, CHEAT: {"released": 0, "returned": 9}},
+    workers={"worker-1": {"released": 56, "burnt": 4}, CHEAT: {"released": 0, "returned": 9}},
     verifier_pay=37,
     fees=2,
     remainder=0,
 )
+SUMMARY = Summary(job=JOB, money=MONEY, cheat=CHEAT, num_cuts=1)
 
 
 @pytest.mark.parametrize(
     "change",
     [
-        {"verdict": "damaged"},
+        {"verdict": "tainted"},
         {"findings": {"worker-1": "random audit"}},
-        {"lost_stake": {"worker-1": 1}},
+        {"lost_stake": {CHEAT: 5, "worker-1": 1}},
         {"proven_audits": 1},
         {"cost": {"total": 98}},
     ],
 )
 def test_each_fault_of_a_job_fails_the_run(change: dict[str, Any]) -> None:
-    summary = Summary(jobs=[FIRST, SUCCESSOR.model_copy(update=change)], num_cuts=1)
-    assert len(find_failures(summary, MONEY)) == 1
+    assert len(find_failures(SUMMARY.model_copy(update={"job": JOB.model_copy(update=change)}))) == 1
 
 
-def test_the_money_must_add_up_to_the_base_unit() -> None:
-    assert not find_failures(SUMMARY, MONEY)
-    assert find_failures(SUMMARY, MONEY.model_copy(update={"fees": 1}))
-    assert find_failures(SUMMARY, MONEY.model_copy(update={"remainder": 1}))
+@pytest.mark.parametrize("change", [{"fees": 1}, {"remainder": 1}])
+def test_the_money_must_add_up_to_the_base_unit(change: dict[str, int]) -> None:
+    assert not find_failures(SUMMARY)
+    assert find_failures(SUMMARY.model_copy(update={"money": MONEY.model_copy(update=change)}))
 
 
-def test_the_figure_labels_each_curve_with_its_last_loss() -> None:
-    figure = draw_figure(SUMMARY, {0: 8.0, 64: 4.0})
-    assert "4.25 swarm" in figure
-    assert "4.00 local" in figure
+def test_the_traffic_is_split_by_its_kind() -> None:
+    targets = ["/jobs/1/relay/2/3", "/jobs/1/relay/2/4", "/jobs/1/blobs/5", "/rpc"]
+    sent, received = count_traffic(Exchange(target=target, sent=10, received=1) for target in targets)
+    assert sent["tensors between stages"] == 20
+    assert sorted(received.values()) == [1, 1, 2]
+
+
+def test_the_figure_labels_each_curve_with_its_last_loss_and_marks_the_cheat() -> None:
+    curves = {"pipelines": {0: 8.0, 98_304: 4.25}, "whole-replicas": {0: 8.0, 98_304: 4.5}}
+    figure = draw_figure(curves, JOB.rounds, [], cheat=CHEAT)
+    assert "4.25 pipelines" in figure
+    assert "4.50 whole replicas" in figure
+    assert figure.count('<rect class="cheat"') == 1
 
 
 @pytest.mark.slow
