@@ -25,6 +25,7 @@ from tests.unit.lab.test_examples import EXAMPLES
 pytestmark = [pytest.mark.e2e, pytest.mark.docs, pytest.mark.timeout(900)]
 
 STEPS = 3
+GPU_REPLAY = EXAMPLES / "gpu_replay" / "replay.py"
 
 
 @pytest.fixture(autouse=True)
@@ -42,7 +43,7 @@ def in_a_folder_with_a_tiny_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setenv("PORT", str(find_free_port()))
 
 
-def run_example(*command: str | Path, timeout: float = 600) -> str:
+def run_example(*command: str | Path, timeout: float = 600, exit_code: int = 0) -> str:
     """Run a command to its end, and return its output. If it hangs, stop it with its children."""
     log = Path("example.log")
     with log.open("w") as output:
@@ -53,7 +54,7 @@ def run_example(*command: str | Path, timeout: float = 600) -> str:
         if process.poll() is None:
             os.killpg(process.pid, signal.SIGTERM)
             process.wait(timeout=120)
-    assert process.returncode == 0, log.read_text()
+    assert process.returncode == exit_code, log.read_text()
     return log.read_text()
 
 
@@ -93,23 +94,57 @@ def test_tool_calls() -> None:
     assert read_record(Path("out/model")).steps == STEPS
 
 
-def run_notebook(name: str, timeout: float = 600) -> str:
+def read_notebook(name: str) -> str:
     cells = json.loads((EXAMPLES / name).read_text())["cells"]
-    sources = ["".join(cell["source"]) for cell in cells if cell["cell_type"] == "code"]
-    return run_example(sys.executable, "-c", "\n".join(sources), timeout=timeout)
+    return "\n".join("".join(cell["source"]) for cell in cells if cell["cell_type"] == "code")
+
+
+def run_notebook(name: str, timeout: float = 600) -> str:
+    return run_example(sys.executable, "-c", read_notebook(name), timeout=timeout)
 
 
 def test_notebook() -> None:
     assert f"validation loss after {STEPS} steps" in run_notebook("notebook.ipynb")
 
 
+def read_replay_table(output: str) -> list[tuple[str, ...]]:
+    """Return the results with fp32 products and with tensor cores: four boundaries, three updates and the control."""
+    rows = [line.split("|")[2:-1] for line in output.splitlines() if line.startswith(("| stage", "| control"))]
+    return [tuple(cell.strip() for cell in column) for column in zip(*rows, strict=True)]
+
+
+def test_gpu_replay_shows_fp32_products_that_lose_bits(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in gpu_environment(Gpu(fp32_gemm_bits=8)).items():
+        monkeypatch.setenv(name, value)
+
+    output = run_example(sys.executable, GPU_REPLAY, exit_code=2)
+
+    fp32, tensor_cores = read_replay_table(output)
+    assert tensor_cores == ("equal",) * 7 + ("differs",)
+    assert fp32 == ("differs in step 1",) * 4 + ("differs",) * 4
+
+
+def test_gpu_replay_and_colab_say_one_sentence_without_a_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent))
+
+    for arguments in ([GPU_REPLAY], ["-c", read_notebook("colab.ipynb")]):
+        [sentence] = run_example(sys.executable, *arguments, exit_code=1).splitlines()
+        assert "has no GPU" in sentence
+
+
 @pytest.mark.timeout(1800)
 def test_colab_notebook_on_a_simulated_t4(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     archive = tmp_path / "sentinel-market.tar.gz"
     subprocess.run(["git", "archive", "-o", archive, "HEAD"], cwd=EXAMPLES.parent, check=True)
+    nvidia_smi = tmp_path / "bin" / "nvidia-smi"
+    nvidia_smi.parent.mkdir()
+    nvidia_smi.write_text("#!/bin/sh\necho 580.82.07\n")
+    nvidia_smi.chmod(0o755)
+    monkeypatch.setenv("PATH", str(nvidia_smi.parent), prepend=os.pathsep)
     # pip installs only the package. Its dependencies come from the environment of the tests.
     settings = {
-        "SOURCE": archive.as_uri(),
+        "SOURCE": str(archive),
         "PYTHONPATH": sysconfig.get_path("purelib"),
         "PIP_NO_DEPS": "1",
         "PIP_IGNORE_INSTALLED": "1",
@@ -118,13 +153,13 @@ def test_colab_notebook_on_a_simulated_t4(tmp_path: Path, monkeypatch: pytest.Mo
     for name, value in gpu_environment(Gpu(memory_gib=15, has_bf16=False), settings).items():
         monkeypatch.setenv(name, value)
 
-    run_notebook("colab.ipynb", timeout=1500)
+    output = run_notebook("colab.ipynb", timeout=1500)
 
+    assert "GPU: Simulated GPU, driver 580.82.07, torch " in output
+    assert read_replay_table(output) == [("equal",) * 7 + ("differs",)] * 2
     report = json.loads(Path("sentinel-home/device-report-cuda.json").read_text())
     assert report["ok"]
     assert {check["arithmetic"] for check in report["checks"]} == {"fp32", "portable"}
-    assert read_record(Path("out")).steps == STEPS
-    assert read_record(Path("out")).spec.training.precision == "fp32"
 
 
 def test_several_gpus_on_cpu_processes(monkeypatch: pytest.MonkeyPatch) -> None:
