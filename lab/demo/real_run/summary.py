@@ -169,8 +169,11 @@ def find_failures(summary: Summary) -> list[str]:
     job, money = summary.job, summary.money
     assert job is not None
     assert money is not None
+    last_round = [round_ for round_ in job.rounds if summary.cheat in round_.slots][-1]
     checks = {
-        "the job is a success": job.verdict == "success",
+        # The job is tainted if the cheat's pay was still held for earlier updates, although those were true.
+        "the job has finished": job.verdict in {"success", "tainted"},
+        "the cheat's last round is not in the model": summary.cheat in last_round.left_out,
         "only the cheat has failed an audit": set(job.findings) == {summary.cheat},
         "only the cheat has lost stake": set(job.lost_stake) == {summary.cheat},
         "every owed audit is proven": job.proven_audits == job.owed_audits,

@@ -41,7 +41,8 @@ SUMMARY = Summary(job=JOB, money=MONEY, cheat=CHEAT, num_cuts=1)
 @pytest.mark.parametrize(
     "change",
     [
-        {"verdict": "tainted"},
+        {"verdict": "damaged"},
+        {"rounds": [JOB.rounds[0].model_copy(update={"left_out": []})]},
         {"findings": {"worker-1": "random audit"}},
         {"lost_stake": {CHEAT: 5, "worker-1": 1}},
         {"proven_audits": 1},
