@@ -323,13 +323,18 @@ def _describe_vacancy(job: Job, statuses: Sequence[SeenStatus], min_replicas: in
 
 def _describe_skips(job: Job, statuses: Sequence[SeenStatus]) -> Iterator[str]:
     holder_keys = {holder.key for holder in job.holders.values()}
-    skipping = [seen for seen in statuses if seen.status.state == "skipping" and seen.key not in holder_keys]
-    reasons = Counter(sorted(_reason(seen) for seen in skipping if seen.status.role == "worker"))
+    workers = [seen for seen in statuses if seen.status.role == "worker" and seen.key not in holder_keys]
+    skipping = [seen for seen in workers if seen.status.state == "skipping"]
+    accounts = {_reason(seen): seen.status.account for seen in skipping}
+    reasons = Counter(sorted(map(_reason, skipping)))
     for reason, count in reasons.most_common(_MAX_REASONS):
+        subject = f"Worker {short_address(accounts[reason])}" if count == 1 else f"Each of {count} workers"
+        if reason.startswith("this worker "):
+            sentence = f"{subject} {reason.removeprefix('this worker ')}."
+        else:
+            sentence = f"{subject} skips the job: {reason}."
         # Other workers log this sentence too, where "this worker" would mean themselves.
-        retold = reason.replace("this worker", "that worker").replace("this machine", "that machine")
-        who_skips = "A worker skips" if count == 1 else f"{count} workers skip"
-        yield f"{who_skips} the job: {retold}."
+        yield sentence.replace("this worker", "that worker").replace("this machine", "that machine")
 
 
 def _describe_unready(verifier: SeenStatus) -> str:

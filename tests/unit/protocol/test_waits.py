@@ -32,6 +32,7 @@ from tests.unit.worker.support import (
 
 NAME = short_address(VERIFIER)
 WORKER = short_address(worker_address(0))
+SKIPPER = short_address(worker_address(5))
 
 
 def describe(job: Job, *statuses: SeenStatus, step_seconds: float = 0) -> str:
@@ -162,7 +163,7 @@ def test_a_verifier_that_cannot_send_its_record_is_quoted() -> None:
     assert wait == Wait(f"Verifier {NAME} says: no gas.")
 
 
-def test_a_swarm_waits_for_its_first_roster_and_for_a_straggler_but_not_for_a_newcomer() -> None:
+def test_a_swarm_waits_for_its_first_roster_and_for_a_slow_worker_but_not_for_a_newcomer() -> None:
     job = accepted_job([0, 1], replicas=2)
     assert "qualify" in describe(job, verifier_status("working"))
     job = replace(job, rounds=3)
@@ -184,7 +185,7 @@ def test_a_swarm_that_trains_beside_a_vacant_slot_tells_why_workers_skip_it() ->
     statuses = verifier_status("working"), worker_status("skipping", 5, reason="it pays too little")
 
     wait = explain(accepted_job([0], replicas=2, rounds=2), *statuses, seconds=1)
-    assert wait == Wait(skips=("A worker skips the job: it pays too little.",))
+    assert wait == Wait(skips=(f"Worker {SKIPPER} skips the job: it pays too little.",))
     assert explain(accepted_job([0, 1], replicas=2, rounds=2), *statuses, seconds=1) == Wait()
 
 
@@ -216,12 +217,20 @@ def test_a_swarms_record_is_due_from_the_claim_that_completes_its_eighth() -> No
     assert is_stalled_after([0, 0, 0, 99_999])
 
 
-def test_a_worker_cannot_mistake_the_reason_of_another_for_its_own() -> None:
-    reason = "this worker was dropped, because its step 25 failed the audit"
-    statuses = verifier_status("working"), worker_status("skipping", 5, reason=reason)
+@pytest.mark.parametrize(
+    ("count", "reason", "sentence"),
+    [
+        (1, "this worker was dropped, because it lied", f"Worker {SKIPPER} was dropped, because it lied."),
+        (2, "this worker was dropped, because it lied", "Each of 2 workers was dropped, because it lied."),
+        (1, "it pays this machine little", f"Worker {SKIPPER} skips the job: it pays that machine little."),
+        (2, "it owes this worker pay", "Each of 2 workers skips the job: it owes that worker pay."),
+    ],
+)
+def test_a_worker_cannot_mistake_the_reason_of_another_for_its_own(count: int, reason: str, sentence: str) -> None:
+    skipping = [worker_status("skipping", 5 + number, reason=reason) for number in range(count)]
 
-    wait = explain(accepted_job([0], replicas=2, rounds=2), *statuses, seconds=1)
-    assert wait.skips == ("A worker skips the job: that worker was dropped, because its step 25 failed the audit.",)
+    wait = explain(accepted_job([0], replicas=2, rounds=2), verifier_status("working"), *skipping, seconds=1)
+    assert wait.skips == (sentence,)
 
 
 def test_a_worker_is_told_only_of_its_own_lease_that_is_turned_away() -> None:
