@@ -93,9 +93,12 @@ def open_participant(settings: Settings, name: str, password: str, *, devices: D
     """
     keystore = Keystore(settings.keys_dir)
     account = keystore.get(name).account
-    with keystore.use_hot(name, password) as key:
-        hot_key = HotKey(account, key)
-        with _connect(settings, name, hot_key, devices=devices, is_local=True) as participant:
+    with keystore.use_hot(name, password) as key, _connect_chain(settings, key) as chain:
+        registered_key = chain.vault.get_account(account).hot_key
+        if registered_key != key.address:
+            command = f"stake add {name} 0" if registered_key is None else f"key rotate {name}"
+            raise ConfigError(f"the hot key of {name} is not registered; run `sentinel {command}`")
+        with _start(settings, name, HotKey(account, key), chain, devices=devices) as participant:
             yield participant
 
 
@@ -104,28 +107,27 @@ def open_fleet_participant(settings: Settings, hot_key: HotKey, *, devices: Devi
     """Like `open_participant`, for a hot key that is only in memory, and whose cold key is on another machine."""
     with (
         Keystore(settings.keys_dir).lock_address(hot_key.key.address, owner=hot_key.account),
-        _connect(settings, hot_key.name, hot_key, devices=devices, is_local=False) as participant,
+        _connect_chain(settings, hot_key.key) as chain,
     ):
-        yield participant
+        if chain.vault.get_account(hot_key.account).hot_key != hot_key.key.address:
+            raise ConfigError(
+                f"SENTINEL_HOT_KEY is not the hot key of {hot_key.account} on this network; run `sentinel fleet` with "
+                "this join line where the cold keys are, and copy the worker's file again"
+            )
+        with _start(settings, hot_key.name, hot_key, chain, devices=devices) as participant:
+            yield participant
+
+
+def _connect_chain(settings: Settings, key: SigningKey) -> closing[ChainClient]:
+    return closing(ChainClient.connect(network_in_use(settings), key=key, journal_dir=settings.journal_dir))
 
 
 @contextmanager
-def _connect(
-    settings: Settings, name: str, hot_key: HotKey, *, devices: Devices, is_local: bool
+def _start(
+    settings: Settings, name: str, hot_key: HotKey, chain: ChainClient, *, devices: Devices
 ) -> Iterator[Participant]:
     account, key = hot_key.account, hot_key.key
-    network = network_in_use(settings)
     with ExitStack() as stack:
-        chain = stack.enter_context(closing(ChainClient.connect(network, key=key, journal_dir=settings.journal_dir)))
-        registered_key = chain.vault.get_account(account).hot_key
-        if registered_key != key.address and not is_local:
-            raise ConfigError(
-                f"SENTINEL_HOT_KEY is not the hot key of {account} on this network; run `sentinel fleet` with this "
-                "join line where the cold keys are, and copy the worker's file again"
-            )
-        if registered_key != key.address:
-            command = f"stake add {name} 0" if registered_key is None else f"key rotate {name}"
-            raise ConfigError(f"the hot key of {name} is not registered; run `sentinel {command}`")
         coordinator = stack.enter_context(connect_coordinator(chain, key, account=account))
         stack.enter_context(keeping_gas_filled(chain, coordinator, account))
         directory = settings.home / "jobs" / chain.label / name

@@ -129,7 +129,7 @@ class AuditLedger:
             left_out: By the number of a record, the replicas whose updates are not in the model.
             num_records: Later records are ignored.
         """
-        found = []
+        unaudited = []
         for worker, account in failed.items():
             updates = []
             for update in self._recorded.get(worker, ()):
@@ -139,8 +139,9 @@ class AuditLedger:
                     updates.append(update)
             if updates:
                 steps = tuple(update.step for update in updates)
-                found.append(UnauditedSteps(worker=worker, account=account, steps=steps, record=updates[0].record - 1))
-        return sorted(found, key=lambda unaudited: (unaudited.record, unaudited.steps[0], unaudited.worker))
+                record = updates[0].record - 1
+                unaudited.append(UnauditedSteps(worker=worker, account=account, steps=steps, record=record))
+        return sorted(unaudited, key=lambda entry: (entry.record, entry.steps[0], entry.worker))
 
     def tally(self, passes: Mapping[str, int], accounts: Mapping[LeaseId, str], *, due_records: int) -> AuditTally:
         """Return the verifier's audits. A proof precedes its settlement, so read the chain before the proofs.

@@ -245,6 +245,9 @@ class MemoryChain:
             yield record
             digest = record.parent
 
+    def get_newest_record_time(self, job: Job) -> int:
+        return self.list_record_times(job)[-1]
+
     def list_record_times(self, job: Job) -> list[int]:
         posted, times = self.jobs[job.id], []
         for number in range(job.rounds, 0, -1)[:MAX_RECORD_TIMES]:

@@ -174,6 +174,7 @@ class TwinChains:
             job, in_memory = real.market.get_job(job_id), memory.get_job(job_id)
             _assert_same(memory.list_records(in_memory), real.market.list_records(job))
             _assert_same(memory.list_record_times(in_memory), real.market.list_record_times(job))
+            _assert_same(memory.get_newest_record_time(in_memory), real.market.get_newest_record_time(job))
             slashes = [replace(slash, transaction="0x") for slash in real.court.list_slashes(job)]
             _assert_same(memory.list_slashes(in_memory), slashes)
 

@@ -30,6 +30,7 @@ from sentinel_market.coordinator.storage.relay import (
     TensorConflictError,
     name_tensor,
 )
+from sentinel_market.network.retry import WarningLog
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.protocol.messages import LocalStepMessage, StopMessage, VerifierStopMessage
@@ -70,7 +71,7 @@ class RelayService:
             await _digest_stream(chunks)  # An unread body would reset the connection, and the client could miss this.
             raise HTTPException(429, str(error)) from None
         except RelayUnavailableError:
-            # A store can fail only for large tensors, and still answer the verifier, which must not blame the sender.
+            # A store may refuse a large tensor, and still answer the verifier, which must not blame the sender.
             self._late_notes.add((self.store.note_full, (job.id,)))
             raise
         self._wake(name_tensor(job.id, key))
@@ -118,18 +119,14 @@ class RelayService:
 
     async def run_cleanup(self) -> None:
         """Free the expired tensors, and delete the runs that have ended, until the task is cancelled."""
-        was_available = True
+        warnings = WarningLog(log)
         while True:
             try:
                 await self._clean_up()
             except RelayUnavailableError as error:
-                if was_available:
-                    log.warning("Pipelines wait, because %s.", error)
-                was_available = False
+                warnings.warn(f"Pipelines wait, because {error}")
             else:
-                if not was_available:
-                    log.info("The relay answers again.")
-                was_available = True
+                warnings.note_success("The relay answers again.")
             await asyncio.sleep(self._chain.block_seconds)
 
     async def follow_other_coordinators(self) -> None:

@@ -155,6 +155,10 @@ class Market(ContractClient):
             yield record
             digest = record.parent
 
+    def get_newest_record_time(self, job: Job) -> int:
+        """Return the block time of the job's newest record, or of the job's posting if there is no record."""
+        return self._reader.block_time(job.newest_record_block)
+
     def list_record_times(self, job: Job) -> list[int]:
         """Return the block time of the job's last progress, and then the times of all later records.
 

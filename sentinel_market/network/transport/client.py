@@ -443,13 +443,21 @@ class CoordinatorClient:
         self._request("POST", "/speed-test", body=secrets.token_bytes(num_bytes))
 
     def introduce_account(self) -> None:
-        """Make the coordinator count this staked account toward its address's limits. A full address is an outage."""
+        """POST an empty body to /speed-test, so that this staked account counts toward the limits of its address.
+
+        Raises:
+            CoordinatorUnavailableError: The address is full, which counts as an outage.
+        """
         response = self._request("POST", "/speed-test", body=b"", allowed=(429,))
         if response.status == 429:
             raise CoordinatorUnavailableError(f"the coordinator at {self.url} is busy: {response.reason}")
 
     def require_large_uploads(self) -> None:
-        """Raise ConfigError if a proxy refuses the smallest part of an upload. That needs neither a key nor stake."""
+        """POST the smallest part of an upload to /speed-test, which needs neither a key nor stake for this check.
+
+        Raises:
+            ConfigError: A proxy refuses a body of that size.
+        """
         # The request has no access token, so the coordinator answers 401. It may hang up before the body has ended.
         with contextlib.suppress(ConnectionFailedError):
             response = self._http.request("POST", "/speed-test", headers={}, body=bytes(MIN_PART_BYTES))
