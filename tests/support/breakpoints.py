@@ -25,7 +25,7 @@ BREAKPOINTS: Final = {
     "loss check": "sentinel_market.engine.steps.merge.make_loss_check",
     "outer step": "sentinel_market.engine.steps.merge.make_vector",
     "download": "verifier.audits.spool.store_blob",
-    "replay": "verifier.audits.auditor.find_false_claims",
+    "replay": "verifier.audits.auditor.replay_local_steps",
     "before a record": "sentinel_market.network.chain.market.Market.close_round",
     "after a record": "verifier.audits.period_store.PeriodStore.add_rounds",
     "before a settlement": "sentinel_market.network.chain.market.Market.settle",

@@ -1,14 +1,16 @@
-"""Benchmarks run rarely. These tests notice when a change to the product breaks their imports."""
+"""Benchmarks and soak tests run rarely. These tests notice when a change to the product breaks their imports."""
 
 from __future__ import annotations
 
 import runpy
 import sys
 from pathlib import Path
+from pkgutil import resolve_name
 
 import pytest
 
 from lab import bench
+from tests.support.breakpoints import BREAKPOINTS
 
 FOLDER = Path(bench.__file__).parent
 SHARED_MODULES = {
@@ -39,3 +41,9 @@ def test_a_benchmark_answers_help(
 def test_the_readme_names_every_benchmark() -> None:
     readme = (FOLDER.parent / "README.md").read_text()
     assert [name for name in BENCHMARKS if f"`{name}`" not in readme] == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("point", BREAKPOINTS)
+def test_each_breakpoint_of_the_soak_tests_names_a_function(point: str) -> None:
+    assert callable(resolve_name(BREAKPOINTS[point]))
