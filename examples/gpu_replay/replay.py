@@ -1,4 +1,4 @@
-"""Compute a pipeline's round on the CPU, replay it on the GPU as a verifier does, and print a table for an issue.
+"""Compute a pipeline's round on the CPU, replay it on the GPU with the verifier's code, and print a table for an issue.
 
 Both devices compute in the portable class, with eager kernels. The exit code is 2 if the table shows a problem.
 """
@@ -94,7 +94,7 @@ def compare(stages: list[StageModel], cpu: Round) -> dict[str, str]:
             stages[stage], StepClaim(cpu.weights[stage], cpu.batch, update), CONFIG, class_id=class_id
         )
         messages[stage] = UpdateMessage.model_construct(claim=digests)  # The replay reads no other field.
-    # With step messages, the replay would end at the first tensor that differs.
+    # A verifier stops at the first tensor that differs. With `steps={}` it compares none, so all are compared below.
     claim = ReplicaClaim(
         class_id=class_id, weights=cpu.weights, batch=cpu.batch, num_steps=STEPS, steps={}, updates=messages
     )
@@ -122,12 +122,15 @@ def flip_one_bit(cpu: Round) -> Round:
 
 def replay_round(device: str, implementation: Implementation, cpu: Round) -> dict[str, str]:
     """Return one column of the table. An error is a result too."""
+    results = {}
     try:
         use_implementation(implementation)
         stages = build_stages(device)
-        return compare(stages, cpu) | {CONTROL: compare(stages, flip_one_bit(cpu))["stage 0: update"]}
+        results |= compare(stages, cpu)
+        results[CONTROL] = compare(stages, flip_one_bit(cpu))["stage 0: update"]
     except Exception as error:  # noqa: BLE001
-        return {"error": f"{type(error).__name__}: {first_line(error)}"}
+        results["error"] = f"{type(error).__name__}: {first_line(error)}"
+    return results
 
 
 def is_expected(name: str, result: str) -> bool:
@@ -170,7 +173,10 @@ def main() -> int:
     if all(is_expected(name, result) for column in columns.values() for name, result in column.items()):
         print("\nThe GPU has the CPU's bits, and the control differs as it must.")
         return 0
-    print("\nThe check has failed: the control must differ, and all else must be equal.")
+    if any("error" in column for column in columns.values()):
+        print("\nA replay has stopped with an error, so its column is incomplete.")
+    else:
+        print("\nThe check has failed: the control must differ, and all else must be equal.")
     return 2
 
 

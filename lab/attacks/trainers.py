@@ -25,7 +25,7 @@ _GRADIENT_ATTACKS: Final[dict[str, Callable[[Tensor], Tensor]]] = {
 class _CheatingTrainer(StageTrainer):
     attack: ClassVar[str]
     first_false_step: ClassVar[int] = 1
-    before_lie: ClassVar[Callable[[], None]]
+    before_lie: ClassVar[Callable[[], None]] = staticmethod(lambda: None)
 
     @property
     def is_lying(self) -> bool:

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Final
 
 from lab.demo.figure import Panel, draw_text, wrap_svg
-from lab.demo.real_run.inputs import STAGES, STEP_TOKENS
+from lab.demo.real_run.inputs import STEP_TOKENS
 from lab.demo.real_run.summary import Event, Round
 
 _STYLE: Final = """<style>
@@ -61,26 +61,25 @@ def draw_figure(
 
 
 def _draw_workers(rounds: Sequence[Round], panel: Panel, stride: int, cheat: str) -> list[str]:
-    """Draw a row for each worker in each slot, with a bar for each of its recorded updates."""
-    rows = []
+    """Draw a row for each worker in each stage, with a bar for each of its recorded updates."""
+    rows: list[tuple[str, int]] = []
     for round_ in rounds:
-        rows += [row for row in round_.slots.items() if row not in rows]
+        rows += [row for row in round_.stages.items() if row not in rows]
     rows.sort(key=lambda row: row[1])
-    rows.reverse()  # The first slot is at the top.
+    rows.reverse()  # The first stage is at the top.
     panel = replace(panel, lowest=-0.5, highest=len(rows) - 0.5)
     ticks = {}
-    for index, (name, slot) in enumerate(rows):
-        replica, stage = divmod(slot, STAGES)
-        ticks[float(index)] = "the cheat" if name == cheat else f"replica {replica}, stage {stage}"
+    for index, (name, stage) in enumerate(rows):
+        ticks[float(index)] = f"{'cheat' if name == cheat else name}, stage {stage}"
     parts = panel.draw_axes("Each worker's updates", "Grey and red ones were not merged", ticks=ticks, stride=stride)
     left = panel.x(0)
     for round_ in rounds:
         right = panel.x(_to_kilotokens(round_.total_steps))
-        for name, slot in round_.slots.items():
+        for name, stage in round_.stages.items():
             style = "pipelines"
             if name in round_.left_out:
                 style = "cheat" if name == cheat else "left-out"
-            top = panel.y(rows.index((name, slot))) - _BAR_HEIGHT / 2
+            top = panel.y(rows.index((name, stage))) - _BAR_HEIGHT / 2
             width = 0.8 * (right - left)
             parts.append(f'<rect class="{style}" x="{left}" y="{top}" width="{width:.1f}" height="{_BAR_HEIGHT}"/>')
         left = right

@@ -58,7 +58,7 @@ def write_report(folder: Path, summary: Summary) -> str:
     job, money = summary.job, summary.money
     assert job is not None
     assert money is not None
-    if not (folder / "page-run.png").exists():
+    if (folder / "page.har").exists() and not (folder / "page-run.png").exists():
         take_screenshot(folder, summary.page_url)
     train_baselines(folder, job)
     curves = {}
@@ -90,7 +90,7 @@ def _describe_model(folder: Path, name: str, curve: Mapping[int, float]) -> str:
 
 
 def _describe_job(job: JobSummary) -> str:
-    num_rounds = sum(bool(round_.slots) for round_ in job.rounds)
+    num_rounds = sum(bool(round_.stages) for round_ in job.rounds)
     pay = ", ".join(f"{steps:,} {state}" for state, steps in job.pay.items() if steps)
     lines = [
         f"The job is {job.verdict}: {job.recorded_steps:,} of {job.planned_steps:,} steps in {num_rounds} rounds.",

@@ -18,7 +18,7 @@ from unittest import mock
 
 from lab.demo.open_run.cast import BACKERS, ORGANIZER, POOL
 from lab.demo.open_run.money import read_money
-from lab.demo.open_run.people import NUM_PEERS, People
+from lab.demo.open_run.people import People
 from lab.demo.open_run.run import Tell, fund_pool, refund_backers
 from lab.demo.real_run.inputs import (
     BATCH_SIZE,
@@ -53,13 +53,12 @@ _POOL_OPTIONS: Final = (
     f"--batch-size={BATCH_SIZE}",
 )
 _FIRST_WORKERS: Final = tuple(f"worker-{number + 1}" for number in range(REPLICAS * STAGES))
-_NEWCOMER: Final = f"worker-{len(_FIRST_WORKERS) + 1}"
+_NUM_WORKERS: Final = len(_FIRST_WORKERS) + 1
+_NEWCOMER: Final = f"worker-{_NUM_WORKERS}"
 _NUM_VERIFIERS: Final = 2
 _HOME_LINK: Final = {"uplink": 20e6, "downlink": 100e6, "round_trip": 0.05}
 _CUT_BYTES: Final = 12_000_000
 """No checkpoint of the whole model passes in one connection."""
-_CRASH_DELAY_SECONDS: Final = 4
-"""This long after a record, the next round is under way."""
 _POLL_SECONDS: Final = 3
 _PATIENCE_SECONDS: Final = 1800
 
@@ -107,7 +106,7 @@ def _start_network(folder: Path, tell: Tell) -> Iterator[RealRun]:
         stack.enter_context(mock.patch.dict(os.environ, seaweed.environment))
         port = find_free_port()
         options = {"port": port, "database": postgres.url(), "blobs": seaweed.create_prefix(), "faucet_cap": "3"}
-        network = LabNetwork(folder, verifiers=_NUM_VERIFIERS, workers=NUM_PEERS, min_pay=None, options=options)
+        network = LabNetwork(folder, verifiers=_NUM_VERIFIERS, workers=_NUM_WORKERS, min_pay=None, options=options)
         # Each worker has a home link of its own, which ends at the proxy that cuts and counts.
         cutter = stack.enter_context(CuttingProxy(port, cut_after=_CUT_BYTES))
         links = {}
@@ -141,9 +140,9 @@ class RealRun:
         self._open_pool(tokens)
         fund_pool(self._people, self._network.reader.pools.get_pool(POOL), self._tell)
         history = self._follow_job()
-        self._train_until(history, percent=25)
+        self._train_until(history, history.job.terms.steps // 5)
         self._cheat(history)
-        self._train_until(history, percent=60)
+        self._train_until(history, history.job.terms.steps // 2)
         self._crash(history)
         self._wait(lambda: history.job.is_settled, "the last settlement")
         self._tell("The job is trained and settled.")
@@ -156,7 +155,7 @@ class RealRun:
         # A worker measures its machine and its link when it joins, so the workers come one by one.
         for number, name in enumerate(_FIRST_WORKERS, start=1):
             self._join(name)
-            people.wait_for(partial(self._are_online, _NUM_VERIFIERS + number), f"the listing of {name}")
+            self._wait(partial(self._are_online, _NUM_VERIFIERS + number), f"the listing of {name}")
 
         arguments = [*list_tune_arguments(self._folder), *_POOL_OPTIONS, f"--tokens={tokens}"]
         arguments += [f"--network={people.join_line}", f"--out={self._folder / 'out'}"]
@@ -189,29 +188,32 @@ class RealRun:
         return self._history
 
     def _cheat(self, history: JobHistory) -> None:
-        """Let the middle stage of the first pipeline lie, and replace it once it is slashed."""
-        lease, cheat = self._find_holder(history, replica=0, stage=1)
+        """Let a worker of the middle stage lie, and replace that worker once it is slashed."""
+        lease, cheat = self._choose_worker(history, stage=1)
         self._summary.cheat = cheat
         self._people.send_signal(cheat, signal.SIGUSR1)
-        self._tell(f"{cheat} negates its activations from its next round on. The verifier is not told.")
-        self._wait(lambda: lease in history.slashes, "the slash")
+        self._tell(f"{cheat} will negate its activations from its next round on. The verifier is not told.")
+        self._train_until(history, self._steps + 1)
+        self._summary.honest_steps = self._steps
+        self._wait(lambda: lease in history.slashes or history.job.is_settled, "the slash")
+        if lease not in history.slashes:
+            raise FatalError(f"the job has ended before {cheat} was slashed; see {self._folder / 'logs'}")
         self._tell(f"{cheat} is slashed and banned.", label="The cheat is slashed")
         self._join(_NEWCOMER)
 
     def _crash(self, history: JobHistory) -> None:
-        """Kill the last stage of the second pipeline while it computes, and start it again."""
-        _, name = self._find_holder(history, replica=1, stage=STAGES - 1)
-        time.sleep(_CRASH_DELAY_SECONDS)
+        """Kill a worker of the last stage while it computes, and start that worker again."""
+        _, name = self._choose_worker(history, stage=STAGES - 1)
         self._network.kill(name)
         self._network.restart(name)
         self._tell(f"{name} crashes, and starts again.", label="A worker crashes")
 
-    def _find_holder(self, history: JobHistory, *, replica: int, stage: int) -> tuple[LeaseId, str]:
-        """Return the lease and the name of a slot's worker, once the slot has one."""
-        slot = replica * STAGES + stage
-        self._wait(lambda: any(lease.slot == slot for lease in history.job.holders), f"a worker for slot {slot}")
-        lease = next(lease for lease in history.job.holders.values() if lease.id.slot == slot)
-        return lease.id, self._get_names()[lease.worker]
+    def _choose_worker(self, history: JobHistory, *, stage: int) -> tuple[LeaseId, str]:
+        """Wait until the next round is under way, and return the lease and the name of a stage's worker in it."""
+        self._train_until(history, self._steps + 1)
+        time.sleep(history.spec.rounds.seconds / 3)
+        lease = next(work.worker for work in history.records[-1].work if work.slot % STAGES == stage)
+        return lease, self._get_names()[history.accounts[lease]]
 
     def _get_names(self) -> dict[str, str]:
         """Return the name of each worker that has an account, by that account."""
@@ -232,16 +234,17 @@ class RealRun:
     def _join(self, name: str) -> None:
         line = f"{self._links[name].url}#{parse_join_line(self._people.join_line).digest}"
         command = ["lab.demo.real_run.machine", "join", line, f"--name={name}", "--device=cpu", "--yes"]
-        self._network.start_stranger(name, command, num_peers=NUM_PEERS)
+        self._network.start_stranger(name, command, num_peers=_NUM_WORKERS)
         self._tell(f"{name} joins.")
 
     def _run(self, name: str, *words: object) -> None:
         self._people.start(name, *words)
         self._wait(lambda: self._network.exit_code(name) == 0, f"the command of {name}")
 
-    def _train_until(self, history: JobHistory, *, percent: int) -> None:
-        steps = history.job.terms.steps * percent // 100
+    def _train_until(self, history: JobHistory, steps: int) -> None:
         self._wait(lambda: self._steps >= steps or history.job.has_ended, f"step {steps}")
+        if history.job.has_ended:
+            raise FatalError(f"the job has ended after {self._steps} steps, too early for its story; use more --tokens")
 
     @property
     def _steps(self) -> int:

@@ -11,6 +11,7 @@ from pydantic import BaseModel
 from lab.demo.open_run.money import Money
 from lab.demo.real_run.inputs import STAGES, STEP_TOKENS
 from lab.demo.summary import Amount
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import RoundMessage
 from sentinel_market.submitter.following.history import JobHistory, read_pages
 from sentinel_market.submitter.results.cost import read_cost
@@ -33,14 +34,14 @@ class Round(BaseModel):
 
     Attributes:
         total_steps: The job's recorded steps at its end.
-        slots: The slot of each worker that it has paid.
+        stages: The stage of each worker that it has paid.
         left_out: The paid workers whose updates are not in the model.
         dropped: The reason for each worker that it has dropped.
         strikes: The strikes of each worker that has some at its end.
     """
 
     total_steps: int
-    slots: dict[str, int]
+    stages: dict[str, int]
     left_out: list[str]
     dropped: dict[str, str]
     strikes: dict[str, int]
@@ -77,7 +78,7 @@ class JobSummary(BaseModel):
     @property
     def num_updates(self) -> int:
         """The recorded updates of all stages."""
-        return sum(len(round_.slots) for round_ in self.rounds)
+        return sum(len(round_.stages) for round_ in self.rounds)
 
     @property
     def mean_update_steps(self) -> float:
@@ -90,12 +91,14 @@ class Summary(BaseModel):
 
     Attributes:
         cheat: The worker that was told to lie.
+        honest_steps: The job's steps at the end of the cheat's last honest round.
         sent_bytes, received_bytes: The traffic of all workers by its kind, with the HTTP headers and all repeats.
         job, money: None until the backers are refunded.
     """
 
     page_url: str = ""
     cheat: str = ""
+    honest_steps: int = 0
     quoted_cost: dict[str, Amount] = {}
     quoted_seconds: int = 0
     sent_bytes: dict[str, int] = {}
@@ -131,29 +134,11 @@ def read_job(history: JobHistory, names: Mapping[str, str]) -> JobSummary:
     for lease, deposit in history.burnt_deposits.items():
         lost_stake[workers[lease]] += deposit
 
-    messages = {}
-    for page in read_pages(history.coordinator, history.job):
-        for signed in page.messages:
-            if isinstance(signed.message, RoundMessage):
-                messages[signed.message.record.digest()] = signed.message
-    rounds = []
-    for record in history.records:
-        message = messages[record.digest()]
-        left_out = [work for work in record.work if work.slot // history.job.terms.stages in message.left_out]
-        rounds.append(
-            Round(
-                total_steps=record.total_steps,
-                slots={workers[work.worker]: work.slot for work in record.work},
-                left_out=[workers[work.worker] for work in left_out],
-                dropped={workers[lease]: history.drop_reason(lease) or "" for lease in record.dropped},
-                strikes={workers[check.worker]: check.strikes for check in message.checks if check.strikes},
-            )
-        )
     return JobSummary(
         planned_steps=history.job.terms.steps,
         recorded_steps=history.job.recorded_steps,
         verdict=history.verdict.state,
-        rounds=rounds,
+        rounds=_read_rounds(history, workers),
         validation={point.steps: point.loss for point in history.validation if point.loss is not None},
         owed_audits=history.audits.owed,
         proven_audits=history.audits.proven,
@@ -164,16 +149,46 @@ def read_job(history: JobHistory, names: Mapping[str, str]) -> JobSummary:
     )
 
 
+def _read_rounds(history: JobHistory, workers: Mapping[LeaseId, str]) -> list[Round]:
+    strikes = {}  # by the digest of a record
+    for page in read_pages(history.coordinator, history.job):
+        for signed in page.messages:
+            if isinstance(signed.message, RoundMessage):
+                checks = [check for check in signed.message.checks if check.strikes]
+                strikes[signed.message.record.digest()] = {workers[check.worker]: check.strikes for check in checks}
+    rounds = []
+    for round_ in history.rounds:
+        record = round_.record
+        left_out = []
+        for replica in round_.paid_replicas:
+            if replica.replica in history.list_left_out(round_):
+                left_out += [workers[lease] for lease in replica.members]
+        rounds.append(
+            Round(
+                total_steps=record.total_steps,
+                stages={workers[work.worker]: work.slot % STAGES for work in record.work},
+                left_out=left_out,
+                dropped={workers[lease]: history.drop_reason(lease) or "" for lease in record.dropped},
+                strikes=strikes.get(record.digest(), {}),  # The job's acceptance has no message.
+            )
+        )
+    return rounds
+
+
 def find_failures(summary: Summary) -> list[str]:
     """Return a sentence for each claim that a finished run has not met."""
     job, money = summary.job, summary.money
     assert job is not None
     assert money is not None
-    last_round = [round_ for round_ in job.rounds if summary.cheat in round_.slots][-1]
+    is_lie_merged = any(
+        summary.cheat in round_.stages and summary.cheat not in round_.left_out
+        for round_ in job.rounds
+        if round_.total_steps > summary.honest_steps
+    )
     checks = {
         # The job is tainted if the cheat's pay was still held for earlier updates, although those were true.
         "the job has finished": job.verdict in {"success", "tainted"},
-        "the cheat's last round is not in the model": summary.cheat in last_round.left_out,
+        "no lie is in the model": not is_lie_merged,
         "only the cheat has failed an audit": set(job.findings) == {summary.cheat},
         "only the cheat has lost stake": set(job.lost_stake) == {summary.cheat},
         "every owed audit is proven": job.proven_audits == job.owed_audits,

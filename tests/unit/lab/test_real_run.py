@@ -19,7 +19,7 @@ JOB = JobSummary(
     planned_steps=32,
     recorded_steps=32,
     verdict="success",
-    rounds=[Round(total_steps=32, slots={"worker-1": 0, CHEAT: 1}, left_out=[CHEAT], dropped={}, strikes={CHEAT: 3})],
+    rounds=[Round(total_steps=32, stages={"worker-1": 0, CHEAT: 1}, left_out=[CHEAT], dropped={}, strikes={CHEAT: 3})],
     validation={0: 8.0, 32: 5.0},
     owed_audits=2,
     proven_audits=2,
