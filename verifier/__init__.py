@@ -21,7 +21,14 @@ Most classes get one of these objects for their job:
 | `JobContext` | the session, the data, and the process with the model | never |
 | `VerifierState` | checkpoints, clocks, pay periods, and the snapshot on which decisions rest | in the job's loop |
 
-A false update leads to a slash in this order:
+A false activation or gradient leads to a slash in this order:
+
+1. `rounds.pipeline.PipelineWatch` gives tensors from the relay to the EMA check, and stops the replica at the third
+   strike. `rounds.drops` drops the sender, and `rounds.merge` leaves the replica out.
+2. `rounds.round` hands the replica to `audits.auditor.Auditor.add_strike_out`, which has it replayed after the record.
+3. The replay blames the first stage whose signed digest differs. From there, the way is that of step 3 below.
+
+A false update, or a tensor that the EMA check has missed, leads to a slash in this order:
 
 1. `rounds.round` usually merges the update without an audit, and a round record holds its pay.
 2. The account's pay period in `audits.period_store` keeps one random update. If that is the false one, `audits.replays`

@@ -220,7 +220,7 @@ class JobMember:
         began_at = session.record_seen_at
         if began_at is None:  # The worker has restarted in this round, so only the chain knows the record's age.
             job = session.snapshot.job
-            age = job.time - session.participant.chain.market.list_record_times(job)[-1]
+            age = job.time - session.participant.chain.market.get_newest_record_time(job)
             began_at = self._clock.now() - age
         lead_seconds = self._delivery_seconds
         if spec.parallelism.stages > 1:  # An earlier stop would waste the other stages' round, and lead to a drop.

@@ -6,6 +6,8 @@
    A failure freezes all held pay of the blamed account, and gives a *report* that asks the court to slash.
 4. The next record drops that account's worker (`findings`).
 
+A replica that strikes have stopped is always replayed (`add_strike_out`), and a failure then leads to step 3 too.
+
 Whatever goes wrong here, the pay only stays held.
 """
 

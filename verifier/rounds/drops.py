@@ -7,6 +7,7 @@ Only this module names the workers to drop. The others supply the facts:
 | a false or malformed update | `tracker`, or after the record, `verifier.audits.auditor` |
 | a false qualifying step | `newcomers` |
 | ending its pipeline's steps, or withholding its update there | `pipeline` and `tracker`; see `_find_pipeline_drops` |
+| three strikes of the EMA check | `pipeline`, as one of a watch's `offences` |
 | adding too little, or staying although it was asked to leave | `protocol.laggards` |
 | being overdue | `timeouts` |
 

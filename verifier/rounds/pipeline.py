@@ -2,8 +2,8 @@
 
 `PipelineWatch.advance` counts the steps (`protocol.steps`), compares the signed digests with those of the relay, and
 gives a sample of each counted step's tensors to the EMA check. No tensor is kept. The watch only notes what each
-stage has done wrong, and `verifier.rounds.drops` decides who is dropped for that offence. Nothing here costs a worker
-stake.
+stage has done wrong, and `verifier.rounds.drops` decides who is dropped for that offence. Only a replay can get a
+worker slashed.
 """
 
 from __future__ import annotations
@@ -240,7 +240,7 @@ class PipelineWatch:
         if defect is not None:  # The EMA check cannot see what the stages have really exchanged.
             self._suspect(*defect, Trigger.RULE)
         else:
-            self._run_ema_check(cursor, messages, digests)
+            self._screen_tensors(cursor, messages, digests)
 
     def _check_pending_step(self) -> None:
         counter = self.counter
@@ -314,7 +314,7 @@ class PipelineWatch:
 
     # Run the EMA check.
 
-    def _run_ema_check(self, cursor: int, messages: dict[int, LocalStepMessage], digests: RelayDigests) -> None:
+    def _screen_tensors(self, cursor: int, messages: dict[int, LocalStepMessage], digests: RelayDigests) -> None:
         """Give some microbatches of a counted step to the detector, if the relay still has the signed tensors."""
         for direction, sender in self._boundaries:
             if self._join_put(digests, sender, direction) != messages[sender].sent.get(direction):

@@ -97,7 +97,8 @@ class Round:
             self._has_diverged = True
             return True
 
-        # 5. Publish the round's message with the merged update. The loop then sends the record.
+        # 5. Hand the struck replicas to the auditor, and publish the round's message with the merged update.
+        # The loop then sends the record.
         self._save_strike_outs()
         self._publish(end, manifest, harmful)
         return False
@@ -276,7 +277,7 @@ class Round:
     def _recorded_at(self) -> float:
         """The clock's time of the previous record. After an idle time, that is long before this object was made."""
         job = self.start.job
-        age = job.time - self._session.participant.chain.market.list_record_times(job)[-1]
+        age = job.time - self._session.participant.chain.market.get_newest_record_time(job)
         return self._began_at - age
 
     # 2. Decide whether the round can end.

@@ -493,13 +493,13 @@ class ReplicaTracker:
     def _accept_updates(self) -> None:
         recorded = self.store()
         if self.suspicion is None:
-            self._run_ema_check(recorded.digest)
+            self._screen_updates(recorded.digest)
         deliveries = [self._deliveries.get(stage) for stage in range(len(self.members))]
         self.contributions = [delivery.contribution if delivery else None for delivery in deliveries]
         self._newest_updates = tuple(delivery.signed.digest if delivery else NO_UPDATE for delivery in deliveries)
         self.steps = recorded.steps
 
-    def _run_ema_check(self, digest: str) -> None:
+    def _screen_updates(self, digest: str) -> None:
         """Check the whole updates. A flag only leads to a replay after the record."""
         checks = self._ema_checks
         for stage, delivery in self._deliveries.items():
