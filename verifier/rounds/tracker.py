@@ -17,14 +17,16 @@ from typing import Final
 
 from torch import Tensor
 
-from sentinel_market.engine.config.training import training_config
+from sentinel_market.engine.config.training import TrainingConfig, training_config
 from sentinel_market.engine.steps.inputs import list_shards, read_replica_row, train_batch
 from sentinel_market.engine.steps.merge import Contribution
 from sentinel_market.engine.steps.payloads import decode_gradient, decode_update, max_update_bytes
 from sentinel_market.engine.steps.round import Update, compute_pipeline_updates
+from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.values.batches import LocalSteps
 from sentinel_market.engine.values.codecs.gradients import QuantizedGradient
 from sentinel_market.engine.values.tensors import NonFiniteError
+from sentinel_market.node.job.session import JobSession
 from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import NO_UPDATE, LeaseId
@@ -380,22 +382,10 @@ class ReplicaTracker:
             if signed is None or stage in self._deliveries or stage in self.refusals:
                 continue
             with suppress(MalformedError):  # `_take_update` meets the same error.
-                if self._fetch(stage, signed.message.blob) is None:
+                if _fetch_update(self._session, signed.message.blob, self._stages[stage], self._config) is None:
                     continue
             arrived[stage] = signed
         return arrived
-
-    def _fetch(self, stage: int, digest: str) -> Blob | None:
-        return fetch_spooled(self._session, digest, max_bytes=max_update_bytes(self._stages[stage], self._config))
-
-    def _require_blob(self, stage: int, digest: str) -> Blob:
-        blob = self._fetch(stage, digest)
-        if blob is None:
-            raise CoordinatorUnavailableError(f"the coordinator lacks the update {digest[:12]}")
-        return blob
-
-    def _read_gradient(self, stage: int, digest: str) -> QuantizedGradient:
-        return decode_gradient(self._require_blob(stage, digest), self._stages[stage], self._config)
 
     def _take_update(self, stage: int, signed: Signed[UpdateMessage]) -> None:
         """Match an update with the verifier's weights and rows. Raises MalformedError."""
@@ -406,7 +396,8 @@ class ReplicaTracker:
             self._given_up.add(stage)  # It counts as no update.
             return
         batch = self._read_batch().take_steps(message.steps)
-        update = decode_update(self._require_blob(stage, message.blob), model, batch, config=self._config)
+        blob = _require_update(self._session, message.blob, model, self._config)
+        update = decode_update(blob, model, batch, config=self._config)
         claim = StepClaim(self._start.weights[stage], batch, update)
         require_signed_claim(
             model,
@@ -421,7 +412,7 @@ class ReplicaTracker:
         # The merge reads the update and its rows from the disk, so that memory does not grow with the replicas.
         contribution = replace(
             Contribution.for_batch(batch, update.gradient, self._config),
-            load=cache(partial(self._read_gradient, stage, message.blob)),
+            load=cache(partial(_read_gradient, self._session, message.blob, model, self._config)),
             read_row=partial(read_replica_row, self._session.spec, self._context.corpus, plan.replica, plan.cursor),
         )
         broken_rule = find_broken_rule(model, update)
@@ -559,3 +550,19 @@ def _require_stated_values(message: UpdateMessage, update: Update) -> None:
     # No proof is owed for an update without a key, so every update is checked for a missing key.
     if message.audit_key is None and not update.gradient.is_zero():
         raise MalformedError("the update has a gradient, but states no audit key")
+
+
+def _fetch_update(session: JobSession, digest: str, model: Stage, config: TrainingConfig) -> Blob | None:
+    return fetch_spooled(session, digest, max_bytes=max_update_bytes(model, config))
+
+
+def _require_update(session: JobSession, digest: str, model: Stage, config: TrainingConfig) -> Blob:
+    blob = _fetch_update(session, digest, model, config)
+    if blob is None:
+        raise CoordinatorUnavailableError(f"the coordinator lacks the update {digest[:12]}")
+    return blob
+
+
+def _read_gradient(session: JobSession, digest: str, model: Stage, config: TrainingConfig) -> QuantizedGradient:
+    # As a method, this would make a reference cycle through the contributions, which keeps the round's files open.
+    return decode_gradient(_require_update(session, digest, model, config), model, config)

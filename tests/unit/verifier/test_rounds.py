@@ -476,3 +476,24 @@ def test_a_job_trains_only_while_an_eighth_of_the_slots_has_qualified(post_job: 
     job.train_round()
     assert (job.paid_steps(), job.paid_steps(third)) == (4, 2)
     assert not job.dropped
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stages", [1, 2])
+def test_a_recorded_round_is_freed_without_the_garbage_collector(start_job: StartJob, stages: int) -> None:
+    """A round holds its checkpoint and its updates, which can be gigabytes of memory-mapped files."""
+    job = start_job(replicas=2, stages=stages)
+
+    def count_trackers() -> int:
+        return sum(type(item) is ReplicaTracker for item in gc.get_objects())
+
+    job.train_round()
+    gc.collect()
+    before = count_trackers()
+    gc.disable()
+    try:
+        job.train_round()
+        job.train_round()
+        assert count_trackers() <= before
+    finally:
+        gc.enable()
