@@ -35,7 +35,7 @@ from sentinel_market.utils.errors import JobUnavailableError, RecoverableError, 
 from sentinel_market.utils.text import format_duration
 from worker.held_pay import HeldPayLog, require_settlements
 from worker.job_selection import Standstill, find_standstill
-from worker.pay_tracker import JobNotWorthwhileError, PayTracker
+from worker.pay_tracker import PAY_RETRY_SECONDS, JobNotWorthwhileError, PayTracker
 
 log = logging.getLogger(__name__)
 
@@ -202,7 +202,8 @@ class LeaseManager:
             return
         self._next_pay_check = now + self._participant.maintenance_seconds
         try:
-            require_settlements(self._pay_log.update(self.job))
+            with self._participant.chain.waiting_at_most(PAY_RETRY_SECONDS):
+                require_settlements(self._pay_log.update(self.job))
         except (RecoverableError, TransactionRejectedError) as error:
             self._warnings.warn(error)
 

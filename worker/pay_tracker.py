@@ -26,6 +26,8 @@ from sentinel_market.utils.text import format_count
 
 log = logging.getLogger(__name__)
 
+PAY_RETRY_SECONDS: Final = 1.0
+"""A failed read of the pay is retried only for this long, because the worker's round waits for the read."""
 _LOG_SECONDS: Final = 60
 _NUM_TIMED_UPDATES: Final = 5
 """The speed is the median of this many updates, so that one sleep or one slow start does not count."""
@@ -171,7 +173,10 @@ class PayTracker:
         """Log the pay, and once a record has paid a step, the hourly pay that `status` and the web page show too."""
         if self._hourly_pay_rounds != snapshot.job.rounds:  # A slow node may delay the work only once for a record.
             self._hourly_pay_rounds = snapshot.job.rounds
-            with suppress(ChainUnavailableError, TransactionRejectedError):
+            with (
+                suppress(ChainUnavailableError, TransactionRejectedError),
+                self._chain.waiting_at_most(PAY_RETRY_SECONDS),
+            ):
                 self._hourly_pay = read_hourly_pay(self._chain, snapshot.job, self._worker)
         log.info(
             "Job %d: %s recorded and %s pending.%s",

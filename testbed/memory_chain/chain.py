@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
@@ -120,6 +121,10 @@ class MemoryChain:
         job = self.jobs[record.job]
         job.append(record)
         job.recorded_steps = record.total_steps
+
+    def waiting_at_most(self, seconds: float) -> AbstractContextManager[None]:
+        """No read in memory is retried."""
+        return nullcontext()
 
     def head_time(self) -> int:
         return int(self._clock.now())

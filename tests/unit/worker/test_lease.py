@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
 
+from sentinel_market.network.chain.client import RETRY_SECONDS
 from sentinel_market.protocol.rounds import max_record_seconds, max_stall_seconds
 from sentinel_market.protocol.waits import CONTACT_PERIODS_TO_LEAVE, MAX_IDLE_RECORDS
 from sentinel_market.utils.errors import ChainUnavailableError, StoppedError
@@ -165,6 +168,35 @@ def test_records_without_steps_do_not_hide_a_stall(start_job: StartJob, caplog: 
         append_record(job, 0)
         holder.update(max_record_seconds(job.spec, CONTACT_SECONDS) // 3 + 1)
     assert "is stalled" in caplog.text
+
+
+@pytest.mark.parametrize("read", ["worker.pay_tracker.read_hourly_pay", "worker.held_pay.read_pay"])
+def test_a_read_of_the_pay_does_not_hold_up_a_worker_while_the_chain_is_away(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, read: str
+) -> None:
+    holder = Holder(job := start_job())
+    retry_limits = [RETRY_SECONDS]
+    waits = []
+
+    @contextmanager
+    def waiting_at_most(seconds: float) -> Iterator[None]:
+        retry_limits.append(seconds)
+        try:
+            yield
+        finally:
+            retry_limits.pop()
+
+    def fail(*_: object) -> None:
+        waits.append(min(retry_limits))
+        raise ChainUnavailableError("no RPC endpoint answers")
+
+    job.chain.waiting_at_most = waiting_at_most
+    monkeypatch.setattr(read, fail)
+    holder.pay.add_update("run", num_steps=4, seconds=1)
+    append_record(job, 4, paid=4)
+
+    assert holder.update()
+    assert 0 < sum(waits) < CONTACT_SECONDS / 2
 
 
 def test_a_queued_job_is_no_stall(start_job: StartJob) -> None:
