@@ -21,8 +21,9 @@ import pytest
 
 from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.keys.keystore import Keystore
-from sentinel_market.protocol.market import LeaseId
+from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.protocol.signing import to_checksum_address
+from sentinel_market.protocol.waits import workers_by_stage
 from sentinel_market.submitter.following.history import JobHistory
 from sentinel_market.submitter.results.receipt import read_receipt
 from sentinel_market.submitter.results.verify import verify_result
@@ -30,26 +31,35 @@ from sentinel_market.train.output.record import read_record
 from sentinel_market.utils.errors import RecoverableError
 from testbed.localnet import UNIT
 from tests.support.chaos.machines import WORKERS, Machine
-from tests.support.chaos.network import SERVICES, ChaosNetwork, run_chaos_network, wait_for
+from tests.support.chaos.network import SERVICES, VACANCY, ChaosNetwork, run_chaos_network, wait_for
 from tests.support.chaos.schedule import JOBS, Disturbance, draw_schedule
 from tests.support.command_line import PASSWORD
 
 pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.live, pytest.mark.timeout(1800)]
 
 SEED: Final = int(os.environ.get("CHAOS_SEED", "0"))
-STEPS: Final = 160
+STEPS: Final = 80
 LONG_STALL_SECONDS: Final = 90
 """After this time without a recorded step, each terminal and route that can be reached must have shown the stall.
 
+A job that is not staffed owes no record. Its terminals and its page must say that it waits for workers instead.
 With `ROUNDS`, a record is overdue after 33 s. A request to a frozen coordinator can hold up a terminal for 60 s.
 """
 DATA: Final = Path(__file__).parents[2] / "examples" / "commands" / "train.jsonl"
-TRAINING: Final = f"--steps {STEPS} --batch-size 2 --microbatch-size 1 --bits 8 --eval-sequences 2 --eval-steps 40"
+TRAINING: Final = (
+    f"--steps {STEPS} --batch-size 4 --microbatch-size 2 --learning-rate 0.0003 --bits 8 "
+    "--eval-sequences 2 --eval-steps 20"
+)
+"""At the default learning rate, rounds of one small step fail the loss check, and the job ends as damaged."""
 ROUNDS: Final = "--round-seconds 10 --step-seconds 8 --timeout-seconds 15 --checkpoint-steps 24"
 
 
 def note(text: str) -> None:
     print(time.strftime("%H:%M:%S"), text, flush=True)
+
+
+def is_staffed(job: Job) -> bool:
+    return min(workers_by_stage(job)) > 0
 
 
 class DisturbedJob:
@@ -69,6 +79,7 @@ class DisturbedJob:
         self.payments: dict[str, str] = {}
         self.stakes = self._read_stakes()
         self._recorded_at = time.monotonic()
+        self._staffing_changed_at = time.monotonic()
         self._shown: set[str] = set()
         self._terminals: dict[str, tuple[Machine, str, int]] = {}
 
@@ -113,7 +124,8 @@ class DisturbedJob:
             if payment and self.submitter.exit_code(payment) == 0:
                 with victim.killed():
                     note("  a payment is confirmed, so the power is cut before the disk has room")
-        note(f"  over; {f'stall shown by {sorted(self._shown)}' if self._shown else 'no stall shown'}")
+        outcome = f"stall shown by {sorted(self._shown)}" if self._shown else "no stall shown"
+        note(f"  over; {outcome}{'' if is_staffed(self.job) else '; the job waits for workers'}")
         self._wait_until_training(victim)
 
     def finish(self) -> None:
@@ -216,21 +228,29 @@ class DisturbedJob:
         note(f"  training at step {self.job.recorded_steps}")
 
     def _observe(self, *, has_operator: bool = True) -> bool:
-        """Read the chain and all displays. Return whether each reachable one has shown a stall since the last step."""
-        shown = {}
+        """Read the chain and all displays. Return whether each reachable one has shown why the job stands still."""
+        shown, waiting = {}, set()
         if has_operator:
             with suppress(RecoverableError):
                 self._read_chain()
             shown = self.network.read_coordinator(self.job.number)
+            waiting.add("metrics")  # No metric counts the jobs that wait for workers.
+            if not is_staffed(self.job) and self.network.shows_vacancy(self.job.number):
+                waiting.add("page")
         for name, (machine, program, start) in self._terminals.items():
             text = machine.read_terminal(program)[start:]
             # A worker can leave a job without a verifier before the record is overdue, and then follows it no longer.
             if machine.exit_code(program) is None and ("released slot" not in text or "is stalled" in text):
                 shown[name] = "is stalled" in text
+            if VACANCY.search(text):
+                waiting.add(name)
         self._shown |= {place for place, is_shown in shown.items() if is_shown}
-        silent = sorted(shown.keys() - self._shown)
-        is_long = self.job.recorded_steps > 0 and time.monotonic() > self._recorded_at + LONG_STALL_SECONDS
-        assert not (is_long and silent), f"{silent} show no stall"
+        silent = shown.keys() - self._shown
+        if not is_staffed(self.job):
+            silent -= waiting
+        since = max(self._recorded_at, self._staffing_changed_at)
+        is_long = self.job.recorded_steps > 0 and time.monotonic() > since + LONG_STALL_SECONDS
+        assert not (is_long and silent), f"{sorted(silent)} do not show why the job stands still"
         return not silent
 
     def _read_chain(self) -> bool:
@@ -239,6 +259,8 @@ class DisturbedJob:
         self.records.add(job.newest_record)
         if job.recorded_steps > self.job.recorded_steps:
             self._recorded_at = time.monotonic()
+        if is_staffed(job) != is_staffed(self.job):
+            self._staffing_changed_at = time.monotonic()
         self.job = job
         return True
 

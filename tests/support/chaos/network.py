@@ -25,6 +25,8 @@ from tests.support.command_line import PASSWORD
 T = TypeVar("T")
 SERVICES: Final = ("operator", *VERIFIERS, *WORKERS)
 """These machines run one program for good, which has the machine's name."""
+VACANCY: Final = re.compile(r"Waiting for (a worker|workers in \d+ of \d+ pipeline stages), so far")
+"""The status line of a job that is not staffed."""
 _PATIENCE_SECONDS: Final = 300
 
 
@@ -109,6 +111,11 @@ class ChaosNetwork:
             gauge = re.search(r"^sentinel_stalled_jobs (\S+)$", metrics, re.MULTILINE)
             shown["metrics"] = gauge is not None and float(gauge[1]) > 0
         return shown
+
+    def shows_vacancy(self, number: int) -> bool:
+        """Return whether a job's page says that the job waits for workers."""
+        page = self._get(f"/api/jobs/{number}")
+        return page is not None and VACANCY.search(json.loads(page)["waits_for"]) is not None
 
     def shows_no_overdue_audits(self) -> bool:
         """Return whether `/metrics` counts the verifiers' audits, and none as overdue."""
