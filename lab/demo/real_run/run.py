@@ -244,7 +244,8 @@ class RealRun:
     def _train_until(self, history: JobHistory, steps: int) -> None:
         self._wait(lambda: self._steps >= steps or history.job.has_ended, f"step {steps}")
         if history.job.has_ended:
-            raise FatalError(f"the job has ended after {self._steps} steps, too early for its story; use more --tokens")
+            advice = history.failure or "use more --tokens"
+            raise FatalError(f"the job has ended after {self._steps} steps, too early for its story; {advice}")
 
     @property
     def _steps(self) -> int:

@@ -103,7 +103,7 @@ def merge_round(
     check, and so does the momentum alone, the momentum is cleared. If the merge still fails, `_find_harmful` leaves out
     whole replicas. With R replicas, that takes about 2 log2(R) more trials if one is harmful, and up to about 2 R.
     Half of the whole mean is merged instead, if it lowers the loss. It must also beat the kept replicas, unless those
-    have under half of the steps.
+    have under half of the steps. In that case, a quarter of the mean is tried too.
 
     Args:
         stages: All stages of the model. Without a loss check, any of them can be merged alone.
@@ -173,12 +173,15 @@ def merge_round(
     # The mean of few honest updates is noisy, and Nesterov's look-ahead can overshoot with it.
     if _has_most_steps(left_out, replicas):
         rise_to_beat = 0.0  # Leaving out most steps counts towards damage, so any fall of the loss is better.
+        scales = [0.5, 0.25]
     else:
         rise_to_beat = min(0.0, measure_only(kept, clears_momentum=clears_momentum))
-    shorter = merge_only(all_updates, clears_momentum=clears_momentum, scale=0.5)
-    if measure(shorter.weights) < rise_to_beat:
-        return shorter
-    del shorter
+        scales = [0.5]
+    for scale in scales:
+        shorter = merge_only(all_updates, clears_momentum=clears_momentum, scale=scale)
+        if measure(shorter.weights) < rise_to_beat:
+            return shorter
+        del shorter
     return replace(merge_only(kept, clears_momentum=clears_momentum), left_out=left_out)
 
 

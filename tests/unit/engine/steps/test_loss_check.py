@@ -84,7 +84,7 @@ def test_harmful_updates_count_as_zero_and_the_worst_comes_first(model: FirstWei
     assert result.states[0].first_moment[0] == 0.25
 
 
-@pytest.mark.parametrize(("harmful", "most_trials"), [([0], 12), ([21], 12), ([3, 30], 20), (range(32), 64)])
+@pytest.mark.parametrize(("harmful", "most_trials"), [([0], 12), ([21], 12), ([3, 30], 20), (range(32), 65)])
 def test_harmful_updates_are_found_by_halving(
     model: FirstWeightIsLoss, monkeypatch: pytest.MonkeyPatch, harmful: Sequence[int], most_trials: int
 ) -> None:
@@ -101,7 +101,8 @@ def test_harmful_updates_are_found_by_halving(
     ("changes", "weight", "left_out"),
     [
         pytest.param([3.0], 1.5, [], id="a lone update overshoots"),
-        pytest.param([4.01], 0.0, [0], id="half is no better than nothing"),
+        pytest.param([6.0], 1.5, [], id="only a quarter lowers the loss"),
+        pytest.param([8.02], 0.0, [0], id="a quarter is no better than nothing"),
         pytest.param([0.5, 1.75], 1.125, [], id="half is better than one of two"),
         pytest.param([0.5, 0.5, 2.5], 1.0, [2], id="leaving out is better"),
         pytest.param([-0.008, 4.018], -0.008, [1], id="half is better, but raises the loss"),
