@@ -25,11 +25,16 @@ _T = TypeVar("_T")
 
 
 class People:
-    """The organizer, the backers and the volunteers. Their commands create keys, and get money from the faucet."""
+    """The organizer, the backers and the volunteers. Their commands create keys, and get money from the faucet.
+
+    Attributes:
+        cheats: The names of the workers that may fail, because a worker exits when it is banned.
+    """
 
     def __init__(self, network: LabNetwork) -> None:
         self.network = network
         self.join_line = network.folder.join_line_file.read_text().strip()
+        self.cheats: set[str] = set()
         self._sleeping: dict[str, list[psutil.Process]] = {}
 
     def get_home(self, name: str) -> Path:
@@ -65,6 +70,8 @@ class People:
     def join(self, volunteer: Volunteer) -> None:
         """Start `sentinel join` on a volunteer's machine."""
         name = volunteer.name
+        if volunteer.fate == "cheats":
+            self.cheats.add(name)
         words = ["join", self.join_line, f"--name={name}", f"--stake={STAKE}", "--device=cpu", "--min-pay=0", "--yes"]
         self.network.start_stranger(name, ["lab.demo.open_run.machine", name, *words], num_peers=NUM_PEERS)
 
@@ -97,8 +104,8 @@ class People:
             self.wake(name)
 
     def require_alive(self) -> None:
-        """Raise FatalError if a command has failed. The cheat is exempt, because it exits when it is banned."""
-        self.network.require_alive(except_for=[item.name for item in VOLUNTEERS if item.fate == "cheats"])
+        """Raise FatalError if a command has failed, unless it is a cheat's."""
+        self.network.require_alive(except_for=self.cheats)
 
     def wait_for(self, find: Callable[[], _T | None], what: str) -> _T:
         """Return the first true result of `find`. Raises FatalError if a command fails, or after ten minutes."""

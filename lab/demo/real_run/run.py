@@ -191,6 +191,7 @@ class RealRun:
         """Let a worker of the middle stage lie, and replace that worker once it is slashed."""
         lease, cheat = self._choose_worker(history, stage=1)
         self._summary.cheat = cheat
+        self._people.cheats.add(cheat)
         self._people.send_signal(cheat, signal.SIGUSR1)
         self._tell(f"{cheat} will negate its activations from its next round on. The verifier is not told.")
         self._train_until(history, self._steps + 1)
@@ -256,7 +257,7 @@ class RealRun:
         steps = self._steps
         deadline = time.monotonic() + _PATIENCE_SECONDS
         while time.monotonic() < deadline:
-            self._network.require_alive(except_for=[self._summary.cheat])  # A banned worker exits.
+            self._people.require_alive()
             with suppress(RecoverableError):
                 if self._history:
                     self._history.refresh()
