@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -26,6 +27,7 @@ def train_baselines(folder: Path, job: JobSummary) -> None:
         WHOLE_REPLICAS: [f"--replicas={REPLICAS * STAGES}", f"--local-steps={round(job.mean_update_steps)}"],
         LOCAL: ["--optimizer=muon"],
     }
+    environment = os.environ | {"OMP_NUM_THREADS": "1"}  # As the workers have, and the two runs share the cores.
     with ExitStack() as stack:
         processes = {}
         for name, batch_size in BATCH_SIZES.items():
@@ -35,7 +37,7 @@ def train_baselines(folder: Path, job: JobSummary) -> None:
             command += [f"--batch-size={batch_size}", f"--steps={job.tokens // (batch_size * SEQ_LEN)}"]
             command += [*options[name], f"--out={folder / name}", "--local", "--yes"]
             log = stack.enter_context((folder / f"{name}.log").open("a"))
-            processes[name] = stack.enter_context(subprocess.Popen(command, stdout=log, stderr=log))
+            processes[name] = stack.enter_context(subprocess.Popen(command, env=environment, stdout=log, stderr=log))
             stack.callback(processes[name].terminate)
         for name, process in processes.items():
             if process.wait():
