@@ -165,7 +165,7 @@ demo-run: ## play an open run on this machine: backers fund a tiny model, and vo
 	@$(MAKE) --silent --jobs=2 IN_SETUP=1 $(RUNNABLE)
 	@env -u PYTHONDONTWRITEBYTECODE $(BIN)/sentinel-lab demo-run $(ARGS)
 
-real-run: setup-dev ## an open run that learns English in about an hour; needs PostgreSQL, SeaweedFS and Chromium
+real-run: setup-dev ## two pipelines on home links learn English, in up to two hours; needs PostgreSQL, SeaweedFS and Chromium
 	@$(BIN)/sentinel-lab real-run $(ARGS)
 
 bench-programs: setup ## the real programs: the CPU time of a job against plain peft

@@ -87,7 +87,7 @@ def real_run(
 ) -> None:
     """Let a pool pay two pipelines on home links to train a small model, and compare it with two local runs.
 
-    This takes about an hour, and needs PostgreSQL, SeaweedFS and Chromium. The exit code is 0 only if the job
+    This takes up to two hours, and needs PostgreSQL, SeaweedFS and Chromium. The exit code is 0 only if the job
     finishes without the cheat's lies, only the cheat loses stake, and the money adds up on the chain.
     """
     from lab.demo.real_run.report import read_finished, write_report
