@@ -66,9 +66,7 @@ CHEATING_TRAINERS: Final[dict[str, type[_CheatingTrainer]]] = {
 }
 
 
-def make_cheating_trainer(
-    attack: str, first_false_step: int, *, before_lie: Callable[[], None] = lambda: None
-) -> type[StageTrainer]:
+def make_cheating_trainer(attack: str, first_false_step: int, *, before_lie: Callable[[], None]) -> type[StageTrainer]:
     """Return a trainer class that is honest before `first_false_step`. Steps count from 1.
 
     Args:

@@ -18,15 +18,15 @@ from worker.service import serve
 
 class _Trainer(FlippedActivations):
     will_lie = False
-    _has_begun = False
+    _has_begun_lying = False
 
     @property
     def is_lying(self) -> bool:
-        return self._has_begun
+        return self._has_begun_lying
 
     def load_weights(self, weights: Tensor) -> None:
         super().load_weights(weights)  # A round begins with this call.
-        self._has_begun = self.will_lie
+        self._has_begun_lying = self.will_lie
 
 
 def main() -> None:

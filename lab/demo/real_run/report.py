@@ -8,13 +8,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from pydantic import BaseModel
+from pydantic import BaseModel, ValidationError
 
 import sentinel_market
 from lab.demo.real_run.baselines import BATCH_SIZES, train_baselines
 from lab.demo.real_run.figure import draw_figure
 from lab.demo.real_run.inputs import BATCH_SIZE, SEQ_LEN, VALIDATION
-from lab.demo.real_run.summary import SUMMARY_FILE, JobSummary, Summary
+from lab.demo.real_run.summary import SUMMARY_FILE, FinalSummary, JobSummary, Summary
 from sentinel_market.cli.output import format_table
 from sentinel_market.train.evaluation.inference import generate_text
 from sentinel_market.train.output.record import read_record
@@ -44,20 +44,17 @@ def take_screenshot(folder: Path, url: str) -> None:
         raise FatalError(f"Chromium has taken no screenshot of {url}; see its error above")
 
 
-def read_finished(folder: Path) -> Summary:
+def read_finished(folder: Path) -> FinalSummary:
     """Return a run's raw results. Raises UserError unless its job has finished."""
-    file = folder / SUMMARY_FILE
-    summary = Summary.model_validate_json(file.read_bytes()) if file.exists() else Summary()
-    if summary.money is None:
-        raise UserError(f"{folder} has no finished run; name a folder that `make real-run` has completed")
-    return summary
+    try:
+        return FinalSummary.model_validate_json((folder / SUMMARY_FILE).read_bytes())
+    except (OSError, ValidationError):
+        raise UserError(f"{folder} has no finished run; name a folder that `make real-run` has completed") from None
 
 
-def write_report(folder: Path, summary: Summary) -> str:
+def write_report(folder: Path, summary: FinalSummary) -> str:
     """Write report.txt and the pictures of a finished run, and return the report. Raises FatalError."""
     job, money = summary.job, summary.money
-    assert job is not None
-    assert money is not None
     if (folder / "page.har").exists() and not (folder / "page-run.png").exists():
         take_screenshot(folder, summary.page_url)
     train_baselines(folder, job)

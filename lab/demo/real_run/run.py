@@ -228,6 +228,7 @@ class RealRun:
         self._run(backer, "model", "verify", self._folder / PIPELINES, "--chain")
         self._tell(f"{backer} pulls the model, and verifies it against the chain.")
         self._summary.job = read_job(history, self._get_names())
+        self._save()
         self._summary.money = read_money(people, list(self._links), refund_backers(people, self._tell))
         self._save()
         take_screenshot(self._folder, self._summary.page_url)

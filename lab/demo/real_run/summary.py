@@ -51,7 +51,6 @@ class JobSummary(BaseModel):
     """The pool's job.
 
     Attributes:
-        validation: The verifier's validation losses in nats, by step.
         pay: The recorded steps of all stages, by the state of their pay.
         findings: What has triggered each failed audit, by worker.
         lost_stake: The slashes and burnt deposits, by worker.
@@ -62,7 +61,6 @@ class JobSummary(BaseModel):
     recorded_steps: int
     verdict: str
     rounds: list[Round]
-    validation: dict[int, float]
     owed_audits: int
     proven_audits: int
     pay: dict[str, int]
@@ -93,7 +91,8 @@ class Summary(BaseModel):
         cheat: The worker that was told to lie.
         honest_steps: The job's steps at the end of the cheat's last honest round.
         sent_bytes, received_bytes: The traffic of all workers by its kind, with the HTTP headers and all repeats.
-        job, money: None until the backers are refunded.
+        job: None until the job is settled.
+        money: None until the backers are refunded.
     """
 
     page_url: str = ""
@@ -107,6 +106,13 @@ class Summary(BaseModel):
     job: JobSummary | None = None
     money: Money | None = None
     events: list[Event] = []
+
+
+class FinalSummary(Summary):
+    """The summary of a run that has finished."""
+
+    job: JobSummary
+    money: Money
 
 
 def count_traffic(exchanges: Iterable[Exchange]) -> tuple[Counter[str], Counter[str]]:
@@ -139,7 +145,6 @@ def read_job(history: JobHistory, names: Mapping[str, str]) -> JobSummary:
         recorded_steps=history.job.recorded_steps,
         verdict=history.verdict.state,
         rounds=_read_rounds(history, workers),
-        validation={point.steps: point.loss for point in history.validation if point.loss is not None},
         owed_audits=history.audits.owed,
         proven_audits=history.audits.proven,
         pay=vars(history.job.payroll.steps),
@@ -175,11 +180,9 @@ def _read_rounds(history: JobHistory, workers: Mapping[LeaseId, str]) -> list[Ro
     return rounds
 
 
-def find_failures(summary: Summary) -> list[str]:
+def find_failures(summary: FinalSummary) -> list[str]:
     """Return a sentence for each claim that a finished run has not met."""
     job, money = summary.job, summary.money
-    assert job is not None
-    assert money is not None
     is_lie_merged = any(
         summary.cheat in round_.stages and summary.cheat not in round_.left_out
         for round_ in job.rounds

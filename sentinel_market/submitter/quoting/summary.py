@@ -121,15 +121,15 @@ def _name_longest_wait(plan: JobPlan) -> str:
     with_streaming = max(workload.compute_seconds, loading_seconds(workload.stepping.streaming))
     transfers = workload.exchange_seconds / spec.usual_update_steps
     record = workload.record_seconds(spec.parallelism.replicas) / spec.usual_update_steps
-    working = worker_seconds(spec, replace(workload, is_pool=False))
-    checks = working - workload.step_seconds - transfers - record
+    without_pool_wait = worker_seconds(spec, replace(workload, is_pool=False))
+    checks = without_pool_wait - workload.step_seconds - transfers - record
     waits = {
         "streamed layers (see --quantization, --stages and --batch-size)": with_streaming - workload.compute_seconds,
         "the optimizer or other stages (see --batch-size)": workload.step_seconds - with_streaming,
         "their links (see --bits)": transfers,
         "the merge and the record of each round (see --local-steps)": record,
         "the verifier's audits, evaluations and transfers": checks,
-        "the fixed end of a pool's round (see --round-seconds)": worker_seconds(spec, workload) - working,
+        "the fixed end of a pool's round (see --round-seconds)": worker_seconds(spec, workload) - without_pool_wait,
     }
     return max(waits, key=lambda cause: waits[cause])
 

@@ -10,7 +10,7 @@ import pytest
 from lab.demo.open_run.money import BackerSummary, Money
 from lab.demo.real_run.figure import draw_figure
 from lab.demo.real_run.inputs import TRAIN, VALIDATION, write_inputs
-from lab.demo.real_run.summary import JobSummary, Round, Summary, count_traffic, find_failures
+from lab.demo.real_run.summary import FinalSummary, JobSummary, Round, count_traffic, find_failures
 from sentinel_market.utils.errors import UserError
 from testbed.cutting_proxy import Exchange
 
@@ -20,7 +20,6 @@ JOB = JobSummary(
     recorded_steps=32,
     verdict="success",
     rounds=[Round(total_steps=32, stages={"worker-1": 0, CHEAT: 1}, left_out=[CHEAT], dropped={}, strikes={CHEAT: 3})],
-    validation={0: 8.0, 32: 5.0},
     owed_audits=2,
     proven_audits=2,
     pay={"released": 1, "returned": 1},
@@ -35,7 +34,7 @@ MONEY = Money(
     fees=2,
     remainder=0,
 )
-SUMMARY = Summary(job=JOB, money=MONEY, cheat=CHEAT, num_cuts=1)
+SUMMARY = FinalSummary(job=JOB, money=MONEY, cheat=CHEAT, num_cuts=1)
 
 
 @pytest.mark.parametrize(
