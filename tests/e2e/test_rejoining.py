@@ -10,6 +10,7 @@ from dataclasses import replace
 import pytest
 
 from lab.bench.programs import make_spec, process_tree, run_job
+from sentinel_market.protocol.causes import SENTENCES, Cause
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.submitter.options import Options
@@ -54,7 +55,8 @@ def test_a_sleeping_and_a_slow_worker_are_paid_again_with_the_default_rounds(mon
 
         running.wait_until(lambda job: is_paid(job, LeaseId(0, 2)) and is_paid(job, LeaseId(1, 2)))
 
-        assert "asked to leave" in network.get_log_file("worker-1").read_text()
         for name in ("worker-0", "worker-1"):
             print(network.get_log_file(name).read_text())  # noqa: T201
             assert network.reader.vault.get_account(network.identities[name].account).stake == network.funds
+        # The slow worker leaves when it is asked to, or learns of its drop first. It names the cause either way.
+        assert SENTENCES[Cause.LAGGARD] in network.get_log_file("worker-1").read_text()

@@ -82,7 +82,8 @@ def test_every_other_command_runs_without_torch(home: Path) -> None:
     job_id = post_job(net, verifier, verifier, stake=UNIT)
     claim = worker.chain.market.claim_slot(job_id, 0, worker.account)
     case_id = slash(make_report(job_id, verifier, claim), verifier, [net.verifier()])
-    open_pool(net, worker, [verifier])
+    open_pool(net, worker, verifier)
+    join_line = network.join_line(f"http://127.0.0.1:{port}")
     rest = {
         "key new alice --light": 0,
         "key import alice": 2,  # The name is taken.
@@ -100,6 +101,7 @@ def test_every_other_command_runs_without_torch(home: Path) -> None:
         "stake unbond alice 1": 0,
         "stake withdraw alice": 0,
         f"send 1 {worker.account} --key alice --yes": 0,
+        f"fleet {join_line} --workers 1 --stake 1 --key alice --yes": 0,
         "status": 0,
         "pause": 2,  # No worker runs.
         "unpause": 2,
