@@ -75,8 +75,9 @@ def select_programs(settings: Settings, name: str | None) -> list[str]:
     names = [name for name in names if has_joined(settings, name) or PauseSwitch.of(settings, name).is_paused]
     if not names:
         raise ConfigError(
-            f"no worker or verifier has run in {settings.home}; start one with `sentinel join`, or set SENTINEL_HOME "
-            "to its home, which is the subfolder `network` for the verifiers of `network up`"
+            f"no worker or verifier has run with a key stored in {settings.home}; start one with `sentinel join`, or "
+            "set SENTINEL_HOME to its home, which is the subfolder `network` for the verifiers of `network up`. A "
+            "worker with SENTINEL_HOT_KEY cannot pause, so stop it with Ctrl-C or `docker stop`"
         )
     return names
 

@@ -29,3 +29,7 @@ def test_an_option_that_needs_a_keystore_is_refused_with_a_hot_key(tmp_path: Pat
 
 def test_a_service_cannot_exit_by_itself(tmp_path: Path) -> None:
     assert "--exit-after" in CommandLine(tmp_path)("join", "line", "--service", "--exit-after", 5, code=2).output
+
+
+def test_pause_says_that_it_cannot_reach_a_worker_without_a_stored_key(tmp_path: Path) -> None:
+    assert "SENTINEL_HOT_KEY" in CommandLine(tmp_path)("pause", code=2).output
