@@ -13,6 +13,7 @@ from sentinel_market.cli.output import format_paragraph
 from sentinel_market.cli.prompts import confirm, describe_backup, ensure_identity, use_join_line
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.files import lock_file
 from sentinel_market.utils.text import format_count
 
 if TYPE_CHECKING:  # These are slow to import.
@@ -51,16 +52,27 @@ def fleet(
     resume after Ctrl-C or a crash, to add workers, or to refill their gas.
     """
     from sentinel_market.network.connect import connect_coordinator
-    from sentinel_market.network.fleet import plan_funding
-    from sentinel_market.network.funds import require_can_receive, require_funds
 
     context.shows_gas = False
     context.keystore.path(f"{key}-{workers}", "cold")  # This checks the longest name before any key is made.
     use_join_line(context, line)
-    chain = context.reader
     wanted_stake = None if stake is None else context.parse_amount(stake)
-    with connect_coordinator(chain) as coordinator:
+    with connect_coordinator(context.reader) as coordinator:
         coordinator.require_large_uploads()
+    with lock_file(  # Two commands would both send what a worker lacks.
+        context.settings.home / "fleet.lock",
+        refusal=lambda pid: ConfigError(f"another `sentinel fleet` runs in this home (pid {pid}); let it end first"),
+    ):
+        _make_fleet(context, key, workers=workers, wanted_stake=wanted_stake, recipient=recipient, yes=yes)
+
+
+def _make_fleet(
+    context: CommandContext, key: str, *, workers: int, wanted_stake: int | None, recipient: str | None, yes: bool
+) -> None:
+    from sentinel_market.network.fleet import plan_funding
+    from sentinel_market.network.funds import require_can_receive, require_funds
+
+    chain = context.reader
     payer = ensure_identity(context, key)
     accounts = {worker: chain.vault.get_account(worker.account) for worker in _make_workers(context, payer, workers)}
     earlier_recipients = (account.recipient for account in accounts.values() if account.recipient)
@@ -68,8 +80,11 @@ def fleet(
 
     fundings = {}
     for worker, account in accounts.items():
-        if account.banned or account.unbonding:  # A machine's host can unbond the stake too.
-            context.print_note(f"{worker.name} is {'banned' if account.banned else 'unbonding'}, so it gets nothing.")
+        if account.banned:
+            context.print_note(f"{worker.name} is banned, so it gets nothing.")
+        elif account.unbonding:  # A machine's host can unbond the stake too.
+            way_out = f"`sentinel stake withdraw {worker.name}` has withdrawn that stake"
+            context.print_note(f"{worker.name} is unbonding, so it gets nothing until {way_out}.")
         else:
             fundings[worker] = plan_funding(chain, worker, wanted_stake)
     require_can_receive(chain, recipient, keystore=context.keystore)
@@ -85,10 +100,14 @@ def fleet(
     if not yes and not confirm(f"Prepare {format_count(len(fundings), 'worker')}?", otherwise="nothing was sent"):
         context.print_result([], "Nothing was sent.")
         return
+    for worker, account in accounts.items():
+        if worker not in fundings and account.recipient != recipient:  # Such an account still has money to withdraw.
+            with closing(context.cold_client(worker.name, password=context.get_password(key))) as worker_chain:
+                worker_chain.vault.set_recipient(recipient)
     files = _prepare_workers(context, payer, fundings, recipient=recipient)
     context.print_result(
         [vars(worker) | {"file": file} for worker, file in files.items()],
-        "Give each machine a different one of the files. There, run `set -a; . FILE`, and then `sentinel join`.\n"
+        "Give each machine a different one of the files. There, run `set -a; . ./FILE`, and then `sentinel join`.\n"
         f"The fleet's money is lost with this home. {describe_backup(context)}",
     )
 

@@ -26,6 +26,7 @@ from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.node.clock import Clock
 from sentinel_market.node.pause import PauseSwitch
 from sentinel_market.protocol.signing import SigningKey
+from sentinel_market.utils.amounts import exact_amount
 from sentinel_market.utils.errors import (
     ConfigError,
 )
@@ -109,10 +110,18 @@ def open_fleet_participant(settings: Settings, hot_key: HotKey, *, devices: Devi
         Keystore(settings.keys_dir).lock_address(hot_key.key.address, owner=hot_key.account),
         _connect_chain(settings, hot_key.key) as chain,
     ):
-        if chain.vault.get_account(hot_key.account).hot_key != hot_key.key.address:
+        account = chain.vault.get_account(hot_key.account)
+        if account.hot_key != hot_key.key.address:
             raise ConfigError(
                 f"SENTINEL_HOT_KEY is not the hot key of {hot_key.account} on this network; run `sentinel fleet` with "
                 "this join line where the cold keys are, and copy the worker's file again"
+            )
+        if account.banned:
+            raise ConfigError(f"{hot_key.account} is banned on this network; give this machine another worker's file")
+        if account.stake < chain.deployment.min_stake:
+            raise ConfigError(
+                f"{hot_key.account} has {exact_amount(account.stake)} of stake, which is below the network's minimum; "
+                "run `sentinel fleet` again where the cold keys are"
             )
         with _start(settings, hot_key.name, hot_key, chain, devices=devices) as participant:
             yield participant

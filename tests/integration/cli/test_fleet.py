@@ -79,14 +79,46 @@ def test_a_machine_works_for_a_staked_account_with_nothing_but_its_hot_key(
     assert "sentinel fleet" in machine("join", owner.line, code=2, SENTINEL_HOT_KEY=unregistered).output
 
 
-def test_a_second_run_keeps_the_recipient_and_stakes_no_unbonding_account(owner: Owner) -> None:
+def test_an_unbonding_account_gets_the_new_recipient_but_no_stake_and_cannot_join(owner: Owner, tmp_path: Path) -> None:
     recipient = new_key().address
-    owner.make_fleet("--recipient", recipient, "--yes")
+    owner.make_fleet("--workers", 1, "--yes")
     owner.command("stake", "unbond", "fleet-1", 10)
-    assert "fleet-1 is unbonding" in owner.make_fleet("--workers", 3, "--yes")
+    assert "sentinel stake withdraw fleet-1" in owner.make_fleet("--recipient", recipient, "--yes")
+    owner.make_fleet("--workers", 3, "--yes")
     accounts = [owner.net.reader.vault.get_account(owner.keystore.get(f"fleet-{n}").account) for n in (1, 2, 3)]
     assert [account.recipient for account in accounts] == [recipient] * 3
     assert [account.stake for account in accounts] == [0, 10 * UNIT, 10 * UNIT]
+
+    machine, hot_key = CommandLine(tmp_path / "machine"), owner.read_hot_key("fleet-1")
+    assert "has 0 TEST of stake" in machine("join", owner.line, code=2, SENTINEL_HOT_KEY=hot_key).output
+
+
+@pytest.mark.soak
+def test_a_banned_account_gets_the_new_recipient_and_cannot_join(
+    owner: Owner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    owner.make_fleet("--workers", 1, "--yes")
+    recipient, vault = new_key().address, owner.net.reader.vault
+    get_account = type(vault).get_account
+    monkeypatch.setattr(type(vault), "get_account", lambda *arguments: replace(get_account(*arguments), banned=True))
+    assert "fleet-1 is banned" in owner.make_fleet("--workers", 1, "--stake", 20, "--recipient", recipient, "--yes")
+    account = vault.get_account(owner.keystore.get("fleet-1").account)
+    assert (account.recipient, account.stake) == (recipient, 10 * UNIT)
+
+    machine, hot_key = CommandLine(tmp_path / "machine"), owner.read_hot_key("fleet-1")
+    assert "another worker's file" in machine("join", owner.line, code=2, SENTINEL_HOT_KEY=hot_key).output
+
+
+def test_a_second_command_cannot_pay_for_the_workers_that_the_first_has_planned(
+    owner: Owner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def run_second_command(*_: object, **__: object) -> bool:
+        assert "another `sentinel fleet`" in owner.make_fleet("--workers", 1, "--yes", code=2)
+        return False
+
+    monkeypatch.setattr("sentinel_market.cli.fleet.confirm", run_second_command)
+    owner.make_fleet("--workers", 1)
+    assert owner.read_money("fleet-1") == (0, 0)
 
 
 @pytest.mark.soak
