@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.inputs import train_batch
-from sentinel_market.engine.steps.round import compute_update
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId, RoundRecord
 from sentinel_market.protocol.settlement import StepTotals
 from sentinel_market.protocol.waits import describe_wait
-from sentinel_market.verification.claims import StepClaim
+from sentinel_market.utils.mapped import Blob
+from sentinel_market.verification.evidence import encode_evidence, encode_replica_evidence
 from sentinel_market.verification.qualifying import compute_qualifying_claim
 from testbed.honest import build_stages, train_on_records
 from testbed.localnet import Party
@@ -20,12 +19,12 @@ from testbed.market import PRICE, STAKE, VERIFIER_PRICE, Market
 from testbed.models import chats
 
 
-def compute_first_claims(spec: JobSpec) -> list[StepClaim]:
-    """Return the inputs and outputs of the qualifying step and of the first update, in a job of one stage."""
+def encode_first_evidence(spec: JobSpec) -> list[Blob]:
+    """Return the true tensors of the qualifying step and of the first update, in a job of one stage."""
     (stage,) = build_stages(spec)
     weights, batch = stage.initial_weights(spec.seed), train_batch(spec, chats(), 0, 0)
-    update = compute_update(stage, weights, batch, config=training_config(spec))
-    return [compute_qualifying_claim(stage, spec, chats()), StepClaim(weights, batch, update)]
+    qualifying = compute_qualifying_claim(stage, spec, chats())
+    return [encode_evidence(qualifying), encode_replica_evidence([weights], batch, [])]
 
 
 def assert_exact(market: Market, spec: JobSpec, records: Sequence[RoundRecord], *, granted_steps: int = 0) -> None:

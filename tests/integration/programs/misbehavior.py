@@ -24,13 +24,12 @@ from sentinel_market.protocol.messages import (
     sign_message,
 )
 from sentinel_market.verification.claims import digest_claim
-from sentinel_market.verification.evidence import encode_evidence
 from sentinel_market.verification.qualifying import compute_qualifying_claim
 from testbed.honest import build_stages
 from testbed.localnet import Party
 from testbed.market import Market
 from testbed.models import chats
-from tests.integration.programs.checks import assert_complete, compute_first_claims, dropped_accounts
+from tests.integration.programs.checks import assert_complete, dropped_accounts, encode_first_evidence
 from worker.trainer import StageTrainer
 
 ROUND_SECONDS = 20
@@ -105,10 +104,11 @@ def post_report(market: Market, job_id: str, reporter: Party, *, evidence: str) 
 def frame_worker(market: Market, spec: JobSpec, job_id: str, reporter: Party) -> str:
     """Report the honest first update of a job of one stage, with its true tensors. Return the id of the case."""
     messages = [market.messages(job_id, kind)[0] for kind in (QualifyingStepMessage, UpdateMessage)]
+    blobs = encode_first_evidence(spec)
     with market.connect(reporter) as client:
         first, second = (
-            StepEvidence(message=signed.envelope, tensors=client.put_blob(job_id, encode_evidence(claim)))
-            for signed, claim in zip(messages, compute_first_claims(spec), strict=True)
+            StepEvidence(message=signed.envelope, tensors=client.put_blob(job_id, blob))
+            for signed, blob in zip(messages, blobs, strict=True)
         )
         index = EvidenceIndex(qualifying_step=first, false_step=second)
         evidence = client.put_blob(job_id, index.to_bytes())
