@@ -60,7 +60,7 @@ _WAKE_SECONDS: Final = 0.2
 
 @dataclass(frozen=True, kw_only=True)
 class WorkerOptions:
-    """The slots that a worker takes.
+    """The slots that a worker takes, and when the worker stops.
 
     Attributes:
         job: The number of the only job to take, or None for any.
@@ -68,16 +68,16 @@ class WorkerOptions:
         policy: The owner's minimum pay, and limits on stake and models.
         stop_seconds: The time limit of a graceful shutdown, after which the worker gives up its round.
             None allows for the network's minimum hold and the longest round.
-        exit_seconds: The time after which the worker begins a graceful shutdown, or None for never.
-        exit_idle_seconds: The time without a slot after which the worker stops, or None for never.
+        exit_after_seconds: The time after which the worker begins a graceful shutdown, or None for never.
+        exit_when_idle_seconds: The time without a slot after which the worker stops, or None for never.
     """
 
     job: int | None = None
     slot: int | None = None
     policy: JobPolicy = field(default_factory=JobPolicy)
     stop_seconds: float | None = None
-    exit_seconds: int | None = None
-    exit_idle_seconds: int | None = None
+    exit_after_seconds: int | None = None
+    exit_when_idle_seconds: int | None = None
 
 
 def serve(participant: Participant, options: WorkerOptions, trainer_class: type[StageTrainer] = StageTrainer) -> None:
@@ -107,11 +107,11 @@ def serve(participant: Participant, options: WorkerOptions, trainer_class: type[
             abandoning=_start_stop_timer(participant, options),
         )
         with closing(worker):
-            _serve_jobs(worker, participant, heartbeat, exit_idle_seconds=options.exit_idle_seconds)
+            _serve_jobs(worker, participant, heartbeat, exit_when_idle_seconds=options.exit_when_idle_seconds)
 
 
 def _serve_jobs(
-    worker: Worker, participant: Participant, heartbeat: ListingHeartbeat, *, exit_idle_seconds: int | None
+    worker: Worker, participant: Participant, heartbeat: ListingHeartbeat, *, exit_when_idle_seconds: int | None
 ) -> None:
     """Alternate between work and maintenance until the program stops."""
     warnings = WarningLog(log)
@@ -136,8 +136,8 @@ def _serve_jobs(
             worker.rest_if_unavailable()
             next_maintenance = 0.0  # The error may have come after a claim, so look for slots to resume.
             participant.stopping.wait(participant.idle_seconds)
-        if exit_idle_seconds is not None and participant.clock.now() - worker.idle_since >= exit_idle_seconds:
-            log.info("Stopping, because this worker has had no slot for %s.", format_duration(exit_idle_seconds))
+        if exit_when_idle_seconds is not None and participant.clock.now() - worker.idle_since >= exit_when_idle_seconds:
+            log.info("Stopping, because this worker has had no slot for %s.", format_duration(exit_when_idle_seconds))
             participant.stopping.set()
 
 
@@ -153,14 +153,14 @@ def _run_maintenance(worker: Worker, participant: Participant, heartbeat: Listin
 
 
 def _start_stop_timer(participant: Participant, options: WorkerOptions) -> threading.Event:
-    """Stop the program when the time is up. Return an event that is set when stopping has taken too long."""
+    """Begin the shutdown after `exit_after_seconds`. Return an event that is set `stop_seconds` into any shutdown."""
     seconds = options.stop_seconds
     if seconds is None:
         seconds = participant.chain.deployment.stop_seconds
     abandoning = threading.Event()
 
     def wait() -> None:
-        if not participant.stopping.wait(options.exit_seconds):
+        if not participant.stopping.wait(options.exit_after_seconds):
             log.info("Stopping, because the time of --exit-after is up.")
             participant.stopping.set()
         abandoning.wait(seconds)

@@ -40,7 +40,7 @@ _FEE_PERCENT: Final = 1
 @click.option(
     "--recipient",
     metavar="ADDRESS",
-    help="Address that gets all withdrawals. Default: that of the last run, or the one that pays.",
+    help="Address that gets all withdrawals. Default: that of the first worker, or the one that pays.",
 )
 @yes_option
 def fleet(
@@ -72,6 +72,8 @@ def _make_fleet(
     from sentinel_market.network.fleet import plan_funding
     from sentinel_market.network.funds import require_can_receive, require_funds
 
+    if recipient and context.keystore.has(f"{key}-{workers + 1}"):
+        raise ConfigError(f"--recipient would miss {key}-{workers + 1}; raise --workers to the size of the whole fleet")
     chain = context.reader
     payer = ensure_identity(context, key)
     accounts = {worker: chain.vault.get_account(worker.account) for worker in _make_workers(context, payer, workers)}

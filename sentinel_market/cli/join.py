@@ -114,9 +114,9 @@ def _serve_fleet(context: CommandContext, line: str, hot_key: HotKey, flags: dic
     options = parse_role_options(context, "worker", **flags)
     check_devices(context, options.devices)
     with open_fleet_participant(context.settings, hot_key, devices=options.devices) as participant:
-        participant.coordinator.introduce_account()  # The steps below can take minutes.
+        participant.coordinator.introduce_account()  # This raises the address's limits before the first listing.
         _show_classes(context, options)
-        save_options(context.settings, hot_key.name, options)
+        save_options(context.settings, hot_key.name, options)  # From now on, `start_patiently` waits out an outage.
         serve_role(participant, options)
 
 

@@ -16,6 +16,7 @@ from lab.demo.real_run.figure import draw_figure
 from lab.demo.real_run.inputs import BATCH_SIZE, SEQ_LEN, VALIDATION
 from lab.demo.real_run.summary import SUMMARY_FILE, FinalSummary, JobSummary, Summary
 from sentinel_market.cli.output import format_table
+from sentinel_market.network.testnet.tools import find_node
 from sentinel_market.train.evaluation.inference import generate_text
 from sentinel_market.train.output.record import read_record
 from sentinel_market.utils.amounts import show_amount
@@ -39,7 +40,7 @@ class Quality(BaseModel):
 def take_screenshot(folder: Path, url: str) -> None:
     """Save the run's page. The first call records the coordinator's answers, and later calls replay them."""
     script = Path(__file__).with_name("screenshot.mjs")
-    command = ["node", str(script), shutil.which("chromium") or "chromium", url]
+    command = [str(find_node()), str(script), shutil.which("chromium") or "chromium", url]
     if subprocess.run(command, cwd=folder, check=False).returncode:
         raise FatalError(f"Chromium has taken no screenshot of {url}; see its error above")
 

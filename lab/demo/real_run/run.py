@@ -189,7 +189,7 @@ class RealRun:
 
     def _cheat(self, history: JobHistory) -> None:
         """Let a worker of the middle stage lie, and replace that worker once it is slashed."""
-        lease, cheat = self._choose_worker(history, stage=1)
+        lease, cheat = self._choose_worker(history, stage=STAGES // 2)
         self._summary.cheat = cheat
         self._people.cheats.add(cheat)
         self._people.send_signal(cheat, signal.SIGUSR1)

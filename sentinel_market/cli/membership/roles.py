@@ -185,7 +185,7 @@ def serve_role(participant: Participant, options: RoleOptions, policy: JobPolicy
         job=options.job,
         slot=options.slot,
         policy=policy,
-        exit_seconds=None if options.exit_after is None else 60 * options.exit_after,
-        exit_idle_seconds=None if options.exit_when_idle is None else 60 * options.exit_when_idle,
+        exit_after_seconds=None if options.exit_after is None else 60 * options.exit_after,
+        exit_when_idle_seconds=None if options.exit_when_idle is None else 60 * options.exit_when_idle,
     )
     serve(participant, worker_options)

@@ -197,8 +197,8 @@ class _Connection:
 class Listener:
     """Serves the connections of a listening socket.
 
-    At the limit of connections, the address with the most connections loses its oldest. So a few addresses cannot keep
-    the others out.
+    At the limit of connections, the address with the most connections relative to its own limit loses its oldest. So a
+    few addresses cannot keep the others out.
     """
 
     def __init__(self, listening: socket.socket, gateway: Gateway, *, tls: ssl.SSLContext | None) -> None:

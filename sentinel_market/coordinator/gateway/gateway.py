@@ -86,12 +86,12 @@ class Gateway:
         self.charge_address(context, _PARTY_COST - 1)
 
     def admit_listing(self, context: RequestContext, account: str) -> None:
-        """Count an update of a listing against the rate limit of its account."""
+        """Count an update of a listing against the rate limit of its account, and raise its address's limits."""
         self._admit(self._listing_limiter, context, account, cost=1, subject="listings")
         self.shares.add(account, context.client.ip, now=time.monotonic())
 
     def admit_speed_test(self, context: RequestContext, account: str, num_bytes: int) -> None:
-        """Count the bytes of a speed test against the rate limit of the sender's account."""
+        """Count the bytes of a speed test against the rate limit of its account, and raise its address's limits."""
         self._admit(self._speed_test_limiter, context, account, cost=num_bytes, subject="speed tests")
         self.shares.add(account, context.client.ip, now=time.monotonic())
 

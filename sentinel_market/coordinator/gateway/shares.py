@@ -10,7 +10,7 @@ from collections import Counter, OrderedDict
 from typing import Final
 
 SHARE_SECONDS: Final = 15 * 60
-"""An account counts this long after its last request. That covers a worker's benchmarks before its first listing."""
+"""An account counts this long after its last listing or speed test. That covers a worker's benchmarks."""
 _SHARE_PER_ACCOUNT: Final = 0.25
 
 

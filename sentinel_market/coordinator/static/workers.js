@@ -131,12 +131,12 @@ function describeWork({ rounds, slot_times: times }, slot) {
 export function workerCard(job) {
   if (!job.inspected) return null;
   const { id, slot, account, curves, hourly_pay: hourlyPay } = job.inspected;
-  const isNewest = job.grid.flat().some((cell) => cell.worker_id === id);
+  const isInGrid = job.grid.flat().some((cell) => cell.worker_id === id);
   const facts = [
     `Stage ${slot % job.grid[0].length}, slot ${slot}.`,
-    `It had ${plural(job.strikes[id] ?? 0, "strike")} after its newest round.`,
+    job.strikes[id] && `It had ${plural(job.strikes[id], "strike")} after its newest round.`,
     hourlyPay && `The records have paid it ${hourlyPay} an hour.`,
-    isNewest && describeWork(job, slot),
+    isInGrid && describeWork(job, slot),
   ];
   const suspect = job.suspects.find((candidate) => candidate.id === id);
   const plot = (ema) =>

@@ -85,6 +85,7 @@ def test_an_unbonding_account_gets_the_new_recipient_but_no_stake_and_cannot_joi
     owner.command("stake", "unbond", "fleet-1", 10)
     assert "sentinel stake withdraw fleet-1" in owner.make_fleet("--recipient", recipient, "--yes")
     owner.make_fleet("--workers", 3, "--yes")
+    assert "fleet-3" in owner.make_fleet("--workers", 2, "--recipient", new_key().address, "--yes", code=2)
     accounts = [owner.net.reader.vault.get_account(owner.keystore.get(f"fleet-{n}").account) for n in (1, 2, 3)]
     assert [account.recipient for account in accounts] == [recipient] * 3
     assert [account.stake for account in accounts] == [0, 10 * UNIT, 10 * UNIT]

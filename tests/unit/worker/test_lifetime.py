@@ -128,7 +128,7 @@ def test_an_idle_worker_exits_when_it_has_had_no_slot_for_its_time(participant: 
         return True
 
     worker.serve_best_job.side_effect = serve_best_job
-    serve(participant, exit_idle_seconds=60)
+    serve(participant, exit_when_idle_seconds=60)
     assert 59 <= clock.now() - slot_ends_at < 60 + participant.idle_seconds
 
 
@@ -153,5 +153,5 @@ def test_a_worker_in_a_slot_is_asked_to_stop_when_its_time_is_up(participant: Pa
 
     started_at = participant.clock.now()
     worker.serve_best_job.side_effect = work_until_stopped
-    serve(participant, exit_seconds=3600)
+    serve(participant, exit_after_seconds=3600)
     assert participant.clock.now() == started_at + 3600

@@ -126,7 +126,8 @@ class JobDetailView:
         deadline_warning: A sentence if `seconds_left` passes the deadline, or "".
         settings: Pairs of a title and a value, like `terms`.
         grid: The slots, with a row for each replica and a column for each stage.
-        strikes: The strikes at the newest record of each worker that has any, by its `id`.
+        strikes: The strikes at the newest record of each worker that has any, by its `id`. Only the recent
+            rounds count.
         suspects: The workers that have lied or may have, beginning with the slashed ones.
         inspected: The worker that the request names, or else the first suspect.
         slot_times: By slot, the milliseconds that its newest worker says it has computed, and the rest of the time

@@ -118,9 +118,10 @@ def find_suspects(
             suspects.setdefault(worker, view)
 
     for accusation in sorted(accusations, key=lambda accusation: accusation.status != "slashed"):
-        if accusation.status != "refused":  # A judge has cleared that worker.
-            state: SuspectState = "slashed" if accusation.status == "slashed" else "rejected"
-            add(accusation.accused, accusation.worker, state, step=accusation.find_step(spec), case_id=accusation.id)
+        if accusation.status == "refused":  # A judge has refused the report, which clears the worker.
+            continue
+        state: SuspectState = "slashed" if accusation.status == "slashed" else "rejected"
+        add(accusation.accused, accusation.worker, state, step=accusation.find_step(spec), case_id=accusation.id)
     for explained in reversed(rounds):
         drops = collect_drops([explained.message] if explained.message else [])
         for worker, reason in drops.items():
