@@ -90,6 +90,7 @@ def test_the_rpc_node_answers_wrongly(market: Market, model: ModelSection, local
         spec = make_spec(model, steps=20)
         try:
             records = market.wait_for_end(market.post(spec, verifier))
+            market.wait_for_settlement(records[-1].job)
         finally:
             done.set()
             thread.join()
