@@ -85,8 +85,8 @@ def assert_all_finish(market: Market, job_ids: Sequence[str], *, timeout: float 
 def test_three_workers_finish_jobs_of_all_depths(market: Market, model: ModelSection, seed: int) -> None:
     generator = random.Random(seed)
     verifier = market.start_verifier().party
-    for _ in range(3):
-        market.start_worker(market.net.party(stake=STAKE))
+    for _ in range(3):  # A job that a worker has left still reserves its stake for a while.
+        market.start_worker(market.net.party(stake=6 * STAKE))
 
     job_ids = []
     for stages in generator.sample([1, 1, 2, 2, 3, 3], 6):
