@@ -87,8 +87,8 @@ def _draw_workers(rounds: Sequence[Round], panel: Panel, stride: int, cheat: str
 
 
 def _to_curve(losses: Mapping[int, float]) -> dict[int, float]:
-    """Count in thousands of tokens, and leave out the untrained model, whose loss would flatten the rest."""
-    return {tokens // 1000: loss for tokens, loss in sorted(losses.items()) if tokens}
+    """Count in thousands of tokens, and leave out the first twentieth, whose losses would flatten the rest."""
+    return {tokens // 1000: loss for tokens, loss in sorted(losses.items()) if 20 * tokens > max(losses)}
 
 
 def _to_kilotokens(steps: int) -> int:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import httpx
 import pytest
@@ -13,13 +15,14 @@ from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.node.job.presence import Presence
 from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.protocol.job import RoundsSection
-from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId
+from sentinel_market.protocol.market import NO_CHECKPOINT, Job, LeaseId
 from sentinel_market.utils.errors import TransactionRejectedError
 from testbed.localnet import UNIT, LocalNet, Party
 from testbed.market import DEPOSIT, STAKE, VERIFIER_PRICE, Market, make_spec, run_market
 from testbed.models import load_test_model
 from tests.integration.programs.checks import read_wait
 from tests.integration.programs.misbehavior import ROUND_SECONDS, qualify
+from verifier.rounds.timeouts import WorkerClocks
 
 pytestmark = pytest.mark.chain
 
@@ -56,11 +59,20 @@ def stay_silent(market: Market, job_id: str, attacker: Party) -> None:
 
 def leave_and_claim(market: Market, job_id: str, attacker: Party) -> None:
     """Get on the roster, stay in contact, and begin a new lease before the timeout."""
-    with Presence(market.start(attacker, lambda _: None).participant, job_id, "worker") as presence:
+    is_witnessed = threading.Event()
+    observe = WorkerClocks.observe
+
+    def note_witness(clocks: WorkerClocks, job: Job, *, is_watching: bool) -> None:
+        observe(clocks, job, is_watching=is_watching)
+        if job.rounds > 1 and clocks.witnessed:
+            is_witnessed.set()
+
+    participant = market.start(attacker, lambda _: None).participant
+    with Presence(participant, job_id, "worker") as presence, mock.patch.object(WorkerClocks, "observe", note_witness):
         first = attacker.chain.market.claim_slot(job_id, 0, attacker.account)
         presence.set("working")
         qualify(market, job_id, attacker, first)
-        market.wait_until(lambda: market.job(job_id).rounds > 1)
+        market.wait_until(is_witnessed.is_set)  # The verifier would not wait for a worker that left earlier.
         market.net.advance_time(market.chain.deployment.min_hold_period)
         attacker.chain.market.leave_slot(job_id, first)
         second = attacker.chain.market.claim_slot(job_id, 0, attacker.account)
