@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import tomllib
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -65,6 +66,11 @@ def find_stale_mutants(mutants: Iterable[Mutant]) -> list[str]:
         label = f"{mutant.file}, {mutant.what}"
         if (count := _read(mutant.file).count(mutant.old)) != 1:
             problems.append(f"{label}: the text to change occurs {count} times, not once: {mutant.old}")
+        elif mutant.is_python:
+            try:
+                ast.parse(_read(mutant.file).replace(mutant.old, mutant.new))
+            except SyntaxError:
+                problems.append(f"{label}: the changed file is no Python")
         if f" {mutant.test_name}(" not in _read(mutant.test_file):
             problems.append(f"{label}: there is no test {mutant.test}")
     return problems
