@@ -172,7 +172,10 @@ def test_a_worker_leaves_only_a_suspended_job_and_returns_with_the_data(post_sha
     assert job.dropped == set()
 
 
-def test_a_submitter_cannot_time_its_upload_to_get_a_leaving_worker_dropped(post_shards: PostShards) -> None:
+def test_a_submitter_cannot_time_its_upload_to_get_a_leaving_worker_dropped(
+    post_shards: PostShards, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("verifier.jobs.loop._IDLE_SHARE", 1000)  # The loop goes on, as it does while it owes audits.
     job, order = post_shards()
     late = job.storage.blobs.pop(order[1])
     job.start().train()
