@@ -141,12 +141,17 @@ def test_a_worker_that_computes_in_another_class_than_it_signs_is_slashed(start_
 @EACH_CLASS
 @pytest.mark.parametrize("restarts", [False, True])
 def test_only_the_first_qualifying_step_fixes_the_class(start_job: StartJob, lease: LeaseId, restarts: bool) -> None:
+    def find_qualifying_step() -> object:
+        return job.verifier.context.session.feed.find_worker_message(QualifyingStepMessage, job.snapshot.leases[lease])
+
     job = start_job(**MIXED)
+    first = find_qualifying_step()
     switch_class(job, lease)
     job.qualify(lease)
     if restarts:
         job.restart_verifier()
     job.settle()
+    assert find_qualifying_step() == first
     runs = count_runs(job, portable_class())
 
     job.train(replica=0, local_steps=2)

@@ -69,7 +69,7 @@ def test_a_stopped_worker_has_time_for_the_slowest_upload_that_it_accepts(
 def test_the_storage_of_local_steps_does_not_grow_with_the_steps_in_a_round(lora: ModelSection) -> None:
     def planned_bytes(step_seconds: int) -> int:
         spec = make_spec(lora, 200, seconds=1000, step_seconds=step_seconds, checkpoint_steps=3 * 8 * 100)
-        large = replace(spec.model, lora_rank=256, dim=4096)  # Beside its tensors, messages weigh nothing.
+        large = replace(spec.model, layer_trained=10**7)  # Beside its tensors, messages weigh nothing.
         return plan_storage(replace(spec, model=large, training=replace(spec.training, steps=4800))).verifier.size
 
     # The second job's slowest worker does one step in a round, and so leaves a merged update for each step.
@@ -118,7 +118,7 @@ def test_a_given_long_round_is_filled_with_as_many_local_steps_as_a_pools_judges
     plan = plan_job(request_at_home(round_seconds=HOUR))
     assert computing_share(plan) > 0.5
     pool = {"round_seconds": HOUR, "crowdfund": "14d", "title": "Open"}
-    assert plan_job(request_at_home({"slashable_period": 4 * HOUR}, **pool)).spec.rounds.audit_seconds < HOUR / 2
+    assert plan_job(request_at_home({"slashable_period": 2 * HOUR}, **pool)).spec.rounds.audit_seconds < HOUR / 4
 
 
 @pytest.mark.slow
