@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from dataclasses import replace
 from typing import Any, Final
 
@@ -175,8 +176,14 @@ def test_kept_layers_stay_within_their_plan(name: str, method: str) -> None:
     spec = replace(spec, model=with_architecture(spec.model, config))
     resident = memory.list_stage_plans(spec, on_gpu=True)[0]
     plan = memory.keep_layers(spec, resident, 10**12)
-    stage = make_stage(spec, 0, "cuda", group=plan.group, layer_runner=LayerRunner(kept_layers=plan.kept_layers))
     tokens = torch.ones(4, spec.model.seq_len, dtype=torch.int64)
-    stage.run_microbatches([Microbatch(tokens, tokens)] * 2, training_config(spec), tokens.numel())
-    assert torch.cuda.max_memory_allocated() > resident.device_bytes
+
+    def measure_peak(kept_layers: int) -> int:
+        gc.collect()
+        torch.cuda.reset_peak_memory_stats()
+        stage = make_stage(spec, 0, "cuda", group=plan.group, layer_runner=LayerRunner(kept_layers=kept_layers))
+        stage.run_microbatches([Microbatch(tokens, tokens)] * 2, training_config(spec), tokens.numel())
+        return torch.cuda.max_memory_allocated()
+
+    assert measure_peak(0) < measure_peak(plan.kept_layers)
     assert_tight_bound(plan.device_bytes)

@@ -549,7 +549,7 @@ def test_stopped_replicas_resume_and_continue_to_the_same_bits(
     whole = train(plan(**options), "whole")
 
     def stop_in_round_2(_: ProgressPrinter, progress: TrainProgress) -> None:
-        if progress.step >= 3 * local_steps - 1:
+        if progress.step > 2 * local_steps:
             raise KeyboardInterrupt
 
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):

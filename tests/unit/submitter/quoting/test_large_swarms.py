@@ -175,3 +175,8 @@ def test_a_verifier_without_the_disk_does_not_count_as_a_judge() -> None:
 def test_a_round_that_is_shorter_than_its_transfers_is_refused() -> None:
     with pytest.raises(ConfigError, match="longer --round-seconds"):
         plan_job(make_large_request("4B", compute_class="native", round_seconds=600))
+
+
+def test_a_round_of_adamw_grows_beyond_half_an_hour_to_hide_its_transfers() -> None:
+    plan = plan_job(make_large_request("4B", compute_class="native", optimizer="adamw"))
+    assert plan.spec.rounds.seconds > 3600
