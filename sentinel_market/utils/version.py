@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-__version__ = "0.29.0"
+__version__ = "0.30.0"
 """The program's version. Every release raises it."""
 PROTOCOL_VERSION: Final = 40
 """Raise this whenever a signed message, the job file, the merge, the evidence or the coordinator's API changes."""

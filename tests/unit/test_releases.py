@@ -36,7 +36,14 @@ from tests.unit.submitter.support import write_rows
 
 ROOT = Path(__file__).parents[2]
 # Each is an archive and a folder in it. The archives `release-*` have the result of a job that trained all weights.
-RESULTS = ["release-0.28.0/result", "release-0.29.0/result", "results-0.29.0/adapter", "results-0.29.0/merged"]
+RESULTS = [
+    "release-0.28.0/result",
+    "release-0.29.0/result",
+    "results-0.29.0/adapter",
+    "results-0.29.0/merged",
+    "results-0.30.0/adapter",
+    "results-0.30.0/merged",
+]
 PINS = {
     12: {"peft==0.22.0", "tokenizers==0.23.3", "torch==2.13.0", "transformers==5.27.1"},
     13: {"peft==0.22.0", "tokenizers==0.23.3", "torch==2.13.0", "transformers==5.27.1"},
@@ -105,7 +112,9 @@ def test_a_result_matches_its_record_until_the_record_is_changed(name: str) -> N
     assert find_changes(folder) == []
 
     record = folder / "run.json"
-    record.write_text(record.read_text().replace('"first_reward": null', '"first_reward": 1.0'))
+    content = json.loads(record.read_text())
+    field = "first_reward" if "first_reward" in content else "first_loss"  # A field that was removed counts too.
+    record.write_text(record.read_text().replace(f'"{field}": {json.dumps(content[field])}', f'"{field}": 1.0'))
     assert find_changes(folder) == ["run.json was changed"]
 
 
