@@ -70,7 +70,7 @@ def find_stale_mutants(mutants: Iterable[Mutant]) -> list[str]:
             try:
                 ast.parse(_read(mutant.file).replace(mutant.old, mutant.new))
             except SyntaxError:
-                problems.append(f"{label}: the changed file is no Python")
+                problems.append(f"{label}: the changed file is not valid Python")
         if f" {mutant.test_name}(" not in _read(mutant.test_file):
             problems.append(f"{label}: there is no test {mutant.test}")
     return problems

@@ -69,7 +69,7 @@ def fleet(
 def _make_fleet(
     context: CommandContext, key: str, *, workers: int, wanted_stake: int | None, recipient: str | None, yes: bool
 ) -> None:
-    from sentinel_market.network.fleet import plan_funding
+    from sentinel_market.network.fleet import direct_withdrawals, plan_funding
     from sentinel_market.network.funds import require_can_receive, require_funds
 
     if recipient and context.keystore.has(f"{key}-{workers + 1}"):
@@ -102,10 +102,10 @@ def _make_fleet(
     if not yes and not confirm(f"Prepare {format_count(len(fundings), 'worker')}?", otherwise="nothing was sent"):
         context.print_result([], "Nothing was sent.")
         return
-    for worker, account in accounts.items():
-        if worker not in fundings and account.recipient != recipient:  # Such an account still has money to withdraw.
+    for worker in accounts:
+        if worker not in fundings:  # A banned or unbonding account still has money to withdraw.
             with closing(context.cold_client(worker.name, password=context.get_password(key))) as worker_chain:
-                worker_chain.vault.set_recipient(recipient)
+                direct_withdrawals(worker_chain, recipient)
     files = _prepare_workers(context, payer, fundings, recipient=recipient)
     context.print_result(
         [vars(worker) | {"file": file} for worker, file in files.items()],

@@ -62,9 +62,14 @@ def fund_worker(payer: ChainClient, worker: ChainClient, funding: Funding, *, ho
         payer.token.transfer(worker.address, funding.money, once=False)
     for address, wei in funding.gas.items():
         payer.transactor.send_coin(address, wei)
+    direct_withdrawals(worker, recipient)
+    add_stake(worker, funding.added_stake, hot_key=hot_key)
+
+
+def direct_withdrawals(worker: ChainClient, recipient: str) -> None:
+    """Make `recipient` get all withdrawals of the account whose cold key `worker` sends with."""
     if worker.vault.get_account(worker.address).recipient != recipient:
         worker.vault.set_recipient(recipient)
-    add_stake(worker, funding.added_stake, hot_key=hot_key)
 
 
 def write_environment_file(path: Path, hot_key: HotKey) -> None:

@@ -393,6 +393,8 @@ def test_a_job_opens_on_its_workers_with_their_states_strikes_and_metrics(
     browser.run("waitForText", "Flagged and merged", "left out", "Merged and audited", "% replayed by the verifier")
     browser.run("waitForText", "Workers' pay", "Not due yet", "Slashed step\nDrop\nFlag", "slot 9. It had 3 strikes")
     browser.run("checkLayout", "replicas", 4)
+    browser.run("chooseWorker", "14-1", f"Stage {14 % stages}, activation")
+    browser.run("assertNoText", "It had")  # The view has no count for this worker, so the page names none.
     browser.run("chooseWorker", "13-1", f"Stage {13 % stages}, activation")
     browser.run("waitForText", "slot 13. It had 1 strike")
     if local_steps > 1:

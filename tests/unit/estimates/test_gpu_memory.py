@@ -186,4 +186,4 @@ def test_kept_layers_stay_within_their_plan(name: str, method: str) -> None:
         return torch.cuda.max_memory_allocated()
 
     assert measure_peak(0) < measure_peak(plan.kept_layers)
-    assert_tight_bound(plan.device_bytes)
+    assert_tight_bound(plan.device_bytes)  # This reads the peak of the last run, which keeps the planned layers.
