@@ -136,7 +136,7 @@ def find_missing_stake(job: Job, position: Position, account: Account) -> int:
     """
     num_slots = 1 + sum(lease.worker == position.worker for lease in job.holders.values())
     added = max(0, num_slots * job.terms.stake - position.reserved)
-    usable = 0 if account.banned else min(account.stake, account.hot_key_limit)
+    usable = min(account.stake, account.hot_key_limit)
     return max(0, account.reserved_stake + added - usable)
 
 

@@ -211,6 +211,9 @@ class JobSearch:
             self._skip(job, reason, participant.idle_seconds)
             return None
         account = participant.chain.vault.get_account(participant.account)
+        if account.banned:
+            self._skip(job, "this worker is banned", self._max_pause)
+            return None
         missing = find_missing_stake(job, pay.position, account)
         if missing > 0:
             elsewhere = account.reserved_stake - pay.position.reserved

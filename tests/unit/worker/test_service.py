@@ -95,6 +95,16 @@ def test_a_worker_tells_the_submitter_why_it_skips_a_job(
     assert reason in read_reason(job, participant) if reason else read_reason(job, participant) is None
 
 
+def test_a_banned_worker_gives_its_ban_as_the_reason(post_job: StartJob) -> None:
+    job = post_job()
+    participant = job.add_participant()
+    offer(job)
+    job.chain.books.banned_at[participant.account] = job.chain.head_time()
+
+    assert make_worker(participant)._search.find_candidates([JOB]) == []
+    assert "is banned" in read_reason(job, participant)
+
+
 def test_a_worker_takes_only_an_accepted_open_job_whose_verifier_is_in_contact(post_job: StartJob) -> None:
     job = post_job()
     participant = job.add_participant()
