@@ -26,6 +26,7 @@ from sentinel_market.engine.values.batches import Batch
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.protocol.messages import (
     BoundaryDigests,
+    DivergedMessage,
     LocalStepMessage,
     Message,
     StopMessage,
@@ -102,6 +103,9 @@ class ScriptedPipeline:
             self.stop(self._diverged[0], has_diverged=True)
         if self.num_steps:
             self.deliver(list(self._updates))
+            for stage in range(len(self._stages)):
+                if stage not in self._updates:
+                    self._send(DivergedMessage(**describe_sender(self._job.id, self.plan, stage)), _keep_message)
 
     def step(
         self, count: int = 1, *, change: ChangeMessage = _keep_message, put: ChangeTensor = lambda _, data: data

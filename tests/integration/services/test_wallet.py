@@ -137,7 +137,7 @@ def test_the_key_of_a_wallet_pulls_the_model_that_it_has_backed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     running, network = sam.market, sam.market.net.network
-    quote = sam.quote(Options(crowdfund="2d", title="Sums", model_repo="sam/sums", steps=4))
+    quote = sam.quote(Options(crowdfund="2d", title="Sums", model_repo="sam/sums", steps=4, audit="all"))
     sam.client.open_pool(quote)
     backer = Backer(browser, running)
     running.net.chain.fund(network, gas=[backer.account], amounts={backer.account: quote.budget})
@@ -153,12 +153,13 @@ def test_the_key_of_a_wallet_pulls_the_model_that_it_has_backed(
     running.start_worker()
     job = sam.client.post(quote).history().job
     sam.client.close()
-    running.wait_for_end(job.id)
+    running.wait_for_settlement(job.id)
     browser.run("clickButton", "Take my refund")
     browser.run("waitForText", "Nothing is left of your share")  # A finished job has spent its whole budget.
-    running.net.chain.fund(network, gas=[], amounts={job.submitter: UNIT})  # Backers share a donation too.
-    backer.refund("Take my refund", UNIT)
-    assert running.chain.token.balance_of(backer.account) == UNIT
+    donation = job.terms.price // 2  # Backers share a donation too, at once if it buys no step of a successor.
+    running.net.chain.fund(network, gas=[], amounts={job.submitter: donation})
+    backer.refund("Take my refund", donation)
+    assert running.chain.token.balance_of(backer.account) == donation
     browser.run("assertLink", "sam/sums", "https://huggingface.co/sam/sums")
     browser.run("checkLayout", "wallet-refunded", 1)
     browser.run("assertNoProblems")

@@ -1,5 +1,9 @@
 // A test wallet. Like a browser extension, it gives the page only a provider, and keeps its key and its node outside.
+import assert from "node:assert/strict";
+import { setTimeout } from "node:timers/promises";
 import { Wallet } from "ethers";
+
+const PROMPT_MS = 180_000;
 
 class RpcError extends Error {
   constructor(fields) {
@@ -43,7 +47,8 @@ export class TestWallet {
 
   /** Wait until the wallet asks its owner. Return the `request`, and a function that takes the owner's decision. */
   waitForPrompt() {
-    return this.#prompt.promise;
+    const failure = setTimeout(PROMPT_MS, null, { ref: false }).then(() => assert.fail("the wallet was not asked"));
+    return Promise.race([this.#prompt.promise, failure]);
   }
 
   async #askOwner(request) {

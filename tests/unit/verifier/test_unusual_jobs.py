@@ -27,7 +27,7 @@ from sentinel_market.engine.steps.step import evaluate
 from sentinel_market.engine.values.batches import make_batch
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.protocol.causes import Cause
-from sentinel_market.protocol.messages import RoundMessage
+from sentinel_market.protocol.messages import DivergedMessage, RoundMessage
 from sentinel_market.utils.errors import MalformedError
 from testbed.honest import train_on_records
 from testbed.models import load_test_model, write_model
@@ -87,8 +87,10 @@ def disturb(random: Random, layout: StageLayout, vector: Tensor) -> None:
 
 def make_start(random: Random, layout: StageLayout) -> Checkpoint:
     state = replace(Checkpoint.initial(layout, 0), step=random.choice([0, 1, 2**40 - 100]))
+    if random.random() < 0.25:  # The checkpoint of a local run without rounds has a second moment.
+        state = replace(state, second_moment=torch.zeros_like(state.weights))
     for vector in (state.weights, state.first_moment, state.second_moment):
-        if random.random() < 0.5:
+        if len(vector) and random.random() < 0.5:
             disturb(random, layout, vector)
     state.second_moment.abs_()
     return state
@@ -116,7 +118,7 @@ def post_unusual_job(random: Random, models: list[ModelSection], directory: Path
 
 
 def train_honestly(random: Random, job: ScriptedJob) -> None:
-    """Train for `NUM_ROUNDS` rounds, unless the job ends. Workers stop after any number of their local steps."""
+    """Train for `NUM_ROUNDS` rounds, or until the job ends or drops a worker. Workers stop after any local step."""
     for _ in range(NUM_ROUNDS):
         num_records = len(job.records)
         for replica in job.snapshot.plan.replicas:
@@ -127,8 +129,10 @@ def train_honestly(random: Random, job: ScriptedJob) -> None:
         job.settle()
         assert len(job.records) > num_records or job.wait_for_record(limit=10)
         assert job.findings == []
-        assert job.dropped == set()
-        if job.records[-1].last:
+        # A stage that cannot apply its step loses its slot if its neighbours deliver, but keeps its deposit.
+        assert job.dropped <= {message.worker for message in job.messages(DivergedMessage)}
+        assert not any(job.chain.get_lease(job.id, worker).burnt for worker in job.dropped)
+        if job.records[-1].last or job.dropped:
             break
     job.wait(10)  # The pay periods are replayed after their records.
     assert job.findings == []
