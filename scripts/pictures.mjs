@@ -23,6 +23,8 @@ try {
   await page.goto(`${url}/#/job/1`);
   await page.getByText("Finished").first().waitFor();
   await saveDownTo(card("Loss"), "page-job.png");
+  // The README's picture has room for one row of charts.
+  await page.evaluate(() => document.styleSheets[0].insertRule(".curves > :nth-child(n + 4) { display: none; }"));
   const [top, bottom] = [await card("Pipeline").boundingBox(), await card("Worker").boundingBox()];
   const clip = { x: 0, y: top.y - MARGIN, width: WIDTH, height: bottom.y + bottom.height - top.y + 2 * MARGIN };
   await page.screenshot({ path: "page-pipeline.png", clip });
