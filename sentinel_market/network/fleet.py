@@ -67,7 +67,7 @@ def fund_worker(payer: ChainClient, worker: ChainClient, funding: Funding, *, ho
 
 
 def direct_withdrawals(worker: ChainClient, recipient: str) -> None:
-    """Make `recipient` get all withdrawals of the account whose cold key `worker` sends with."""
+    """Set the recipient of a worker's withdrawals, unless it is set already. `worker` must send with the cold key."""
     if worker.vault.get_account(worker.address).recipient != recipient:
         worker.vault.set_recipient(recipient)
 

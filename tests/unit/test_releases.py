@@ -112,9 +112,11 @@ def test_a_result_matches_its_record_until_the_record_is_changed(name: str) -> N
     assert find_changes(folder) == []
 
     record = folder / "run.json"
-    content = json.loads(record.read_text())
-    field = "first_reward" if "first_reward" in content else "first_loss"  # A field that was removed counts too.
-    record.write_text(record.read_text().replace(f'"{field}": {json.dumps(content[field])}', f'"{field}": 1.0'))
+    text = record.read_text()
+    content = json.loads(text)
+    # Only earlier releases have `first_reward`. This release ignores that field, but must notice a change of it.
+    field = "first_reward" if "first_reward" in content else "first_loss"
+    record.write_text(text.replace(f'"{field}": {json.dumps(content[field])}', f'"{field}": 1.0'))
     assert find_changes(folder) == ["run.json was changed"]
 
 

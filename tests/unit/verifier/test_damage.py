@@ -134,12 +134,13 @@ def test_a_restarted_verifier_still_compares_with_the_first_weights(tmp_path: Pa
 
 
 def test_a_continued_job_is_compared_with_its_own_first_weights(tmp_path: Path) -> None:
-    start = Checkpoint.from_weights(plan_last_move("few neurons").goal)
-    context = start_pretraining(tmp_path, start_states=[start]).verifier.context
+    states = [Checkpoint.from_weights(plan_last_move("few neurons", stage, 2).goal) for stage in range(2)]
+    context = start_pretraining(tmp_path, stages=2, start_states=states).verifier.context
 
-    (weights,) = CheckpointManager(context.session, context.stages).read_start_weights()
+    start_weights = CheckpointManager(context.session, context.stages).read_start_weights()
 
-    assert torch.equal(weights, start.extract_weights())
+    for weights, state in zip(start_weights, states, strict=True):
+        assert torch.equal(weights, state.extract_weights())
 
 
 def test_an_honest_pipeline_is_paid_although_its_first_weights_have_dead_neurons(tmp_path: Path) -> None:
