@@ -1,6 +1,6 @@
 # Everything starts here. `make demo` and `make test` set up what they need, in any order; `make help` lists the rest.
-# Needed on the machine: Python 3.11 or newer with its venv module, make, git. Node comes as a wheel into the virtual
-# environment. Each step of the set-up leaves a stamp when it is complete, so a broken one is done again.
+# Needed on the machine: Python 3.14 or newer with its venv module, Node 26 or newer with npm, make and git.
+# Each step of the set-up leaves a stamp when it is complete, so a broken one is done again.
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
@@ -14,18 +14,19 @@ endif
 # Three keep two cores busy while some tests wait for the chain. Each process imports all libraries and collects all tests.
 TEST_PROCESSES ?= 3
 SLOW := include
-PYTHON ?= $(shell command -v python3.11 || command -v python3)
+# The preferred version is the newest one for which every library has a wheel.
+PYTHON_VERSION := $(shell cat .python-version)
+PYTHON ?= $(shell command -v python$(PYTHON_VERSION) || command -v python3)
 VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 PYTEST := $(BIN)/python -m pytest
-HARDHAT := $(BIN)/node node_modules/hardhat/dist/src/cli.js
+HARDHAT := node node_modules/hardhat/dist/src/cli.js
 SOLIDITY := $(shell find contracts -name '*.sol' -not -path 'contracts/test/*' 2>/dev/null)
 SOLIDITY_TESTS := $(shell find contracts/test -name '*.sol' 2>/dev/null)
 ABI := sentinel_market/network/chain/abi
 VENDOR := sentinel_market/coordinator/static/vendor
 
-# npm's own scripts must run under the wheel's Node, not under whatever the system has.
 export PATH := $(CURDIR)/$(BIN):$(PATH)
 export HARDHAT_DISABLE_TELEMETRY := true
 
@@ -39,31 +40,31 @@ help: ## list the targets
 
 # ---- set-up
 
-# Programs in a virtual environment know its path, so that of a moved or copied checkout is made again.
-ifneq ($(shell cat $(VENV)/.made 2>/dev/null),$(CURDIR))
+# The environment is made again if its Python is outdated or gone, and in a moved or copied checkout, because its
+# programs know their path.
+VENV_STAMP := $(CURDIR) $(PYTHON_VERSION)
+ifneq ($(shell [ -x $(BIN)/python ] && cat $(VENV)/.made 2>/dev/null),$(VENV_STAMP))
 $(shell rm -f $(VENV)/.made $(VENV)/.runtime $(VENV)/.torch $(VENV)/.package $(VENV)/.bytecode $(VENV)/.dev $(VENV)/.docs)
 endif
 
-# Complete only with its stamp, which names this folder. One that was interrupted while it was made is made again.
+# Complete only with its stamp. One that was interrupted while it was made is made again.
 $(VENV)/.made:
-	@if [ -z "$(PYTHON)" ]; then echo "Python 3.11 or newer is needed and was not found: install it, or say where it is: make PYTHON=..." >&2; exit 1; fi
-	@"$(PYTHON)" -c 'import sys; v = sys.version_info; sys.exit(0 if v >= (3, 11) else "Python 3.11 or newer is needed, %s is %d.%d: install one, or say where it is: make PYTHON=..." % (sys.executable, v[0], v[1]))'
+	@if [ -z "$(PYTHON)" ]; then echo "Python 3.14 or newer is needed and was not found: install it, or say where it is: make PYTHON=..." >&2; exit 1; fi
+	@"$(PYTHON)" -c 'import sys; v = sys.version_info; sys.exit(0 if v >= (3, 14) else "Python 3.14 or newer is needed, %s is %d.%d: install one, or say where it is: make PYTHON=..." % (sys.executable, v[0], v[1]))'
 	@echo "Making the virtual environment $(VENV) with $$("$(PYTHON)" --version)."
 	@rm -rf $(VENV)
 	@"$(PYTHON)" -m venv $(VENV) || { echo "The venv module of this Python does not work (on Debian: install python3-venv)." >&2; exit 1; }
-	@echo '$(CURDIR)' > $@
+	@echo '$(VENV_STAMP)' > $@
 
-# pip is upgraded first, because the version that comes with Python 3.11 reads the package index slowly.
 $(VENV)/.runtime: $(VENV)/.made requirements/pip.lock requirements/runtime.lock
-	@echo "Installing the pinned runtime set into $(VENV): about 300 MB of wheels to download, with Node. With torch"
-	@echo "it takes 2 GB on disk and some minutes; later calls skip it."
+	@echo "Installing the pinned runtime set into $(VENV): about 200 MB of wheels to download. Later calls skip it."
 	@$(PIP) -r requirements/pip.lock
 	@$(PIP) --no-compile --no-deps -r requirements/runtime.lock
 	@touch $@
 
-# A step of its own, so that npm can start before it.
+# A step of its own, because each package index has its own build of torch, so that it has no hashes.
 $(VENV)/.torch: $(VENV)/.runtime requirements/torch.lock
-	@echo "Installing torch: 200 MB. Where the package index offers it with CUDA only, several GB: see docs/troubleshooting.md."
+	@echo "Installing torch: about 3 GB to download with its CUDA libraries. docs/troubleshooting.md shows how to get a smaller build."
 	@$(PIP) --no-compile -r requirements/torch.lock
 	@touch $@
 
@@ -92,15 +93,17 @@ $(VENV)/.docs: $(VENV)/.dev requirements/docs.lock
 	@$(PIP) --no-deps -r requirements/docs.lock
 	@touch $@
 
-# It stays off the import path, because torch behaves differently once it can import it.
+# A CPU build of torch comes without Triton. It stays off the import path, because torch behaves differently with it.
 $(VENV)/.triton: $(VENV)/.made requirements/triton.lock
 	@echo "Installing Triton into $(VENV)/triton: 200 MB."
 	@$(PIP) --no-deps --upgrade --target $(VENV)/triton -r requirements/triton.lock
 	@touch $@
 
-node_modules/.installed: $(VENV)/.runtime package.json package-lock.json .npmrc
+node_modules/.installed: package.json package-lock.json .npmrc
+	@found=$$(node --version 2>/dev/null) || found=none; [[ $$found =~ ^v([0-9]+) ]] && (( BASH_REMATCH[1] >= 26 )) || { echo "Node 26 or newer is needed for the test chain (found: $$found): install it from nodejs.org, and run make again." >&2; exit 1; }
+	@command -v npm >/dev/null || { echo "npm is needed for the test chain and was not found: install it with Node, and run make again." >&2; exit 1; }
 	@echo "Installing the contracts' tools (Hardhat, Anvil, the Solidity compiler, OpenZeppelin), uPlot and ethers: about 75 MB to download, 235 MB on disk."
-	@$(BIN)/npm ci --no-audit --no-fund --loglevel=error
+	@npm ci --no-audit --no-fund --loglevel=error
 	@touch $@
 
 artifacts/.compiled: node_modules/.installed hardhat.config.js $(SOLIDITY)
@@ -118,7 +121,7 @@ $(VENDOR)/ethers.min.js: node_modules/.installed
 	@mkdir -p $(VENDOR)
 	@cp node_modules/uplot/{LICENSE,dist/uPlot.min.css,dist/uPlot.iife.min.js} $(VENDOR)
 	@# The bundle of ethers contains its dependencies, so their licenses go with it.
-	@cd node_modules && tail -n +1 {ethers,ethers/node_modules/@noble/*,@adraffy/ens-normalize,aes-js}/LICENSE* > ../$(VENDOR)/ethers.LICENSE
+	@cd node_modules && tail -n +1 {ethers,@noble/{curves,hashes},@adraffy/ens-normalize,aes-js}/LICENSE* > ../$(VENDOR)/ethers.LICENSE
 	@cp node_modules/ethers/dist/ethers.min.js $(VENDOR)
 
 RUNNABLE := $(VENV)/.package $(VENDOR)/ethers.min.js
@@ -127,7 +130,7 @@ INSTALLED := $(RUNNABLE) $(VENV)/.bytecode artifacts/.compiled
 COMPILE_SOURCES := $(BIN)/python -m compileall -q sentinel_detector sentinel_market worker verifier lab testbed
 
 # With two jobs, Python's packages are installed while the contracts are compiled.
-setup: ## virtual environment, Node, npm packages, compiled contracts
+setup: ## virtual environment, npm packages, compiled contracts
 	@$(MAKE) --silent --jobs=2 IN_SETUP=1 $(INSTALLED)
 	@$(COMPILE_SOURCES)
 
@@ -239,7 +242,7 @@ soak: soak-contracts soak-unit soak-integration soak-e2e soak-services ## the in
 
 soak-contracts: setup-dev
 	@echo "Solidity: invariants and fuzz tests, profile soak."
-	@$(BIN)/node scripts/soak.mjs
+	@node scripts/soak.mjs
 
 soak-unit soak-integration soak-e2e: soak-%: setup-dev
 	@$(MAKE) --no-print-directory test-python PYTEST_ARGS="-m 'soak and not compiler' tests/$* $(PYTEST_ARGS)"
@@ -263,7 +266,7 @@ check-tree:
 	@echo "tracked files"; $(BIN)/python scripts/check_tree.py
 
 check-contracts:
-	@echo "solhint";       $(BIN)/node node_modules/solhint/solhint.js --disc --noPoster --max-warnings 0 'contracts/**/*.sol'
+	@echo "solhint";       node node_modules/solhint/solhint.js --disc --noPoster --max-warnings 0 'contracts/**/*.sol'
 
 # What is generated and checked in: made again, compared.
 check-generated:
@@ -284,7 +287,7 @@ pictures: setup ## the screenshots in docs/images, from a run of docs/catch-a-ch
 	@$(BIN)/python -m scripts.pictures
 
 abi: artifacts/.compiled ## the contracts' ABI and bytecode in sentinel_market/network/chain/abi
-	@$(BIN)/node scripts/export_abi.mjs
+	@node scripts/export_abi.mjs
 
 clean: ## remove what was built and installed; runs/ and ~/.sentinel/ (keys!) stay
 	rm -rf $(VENV) $(VENDOR) node_modules artifacts cache build dist .services *.egg-info

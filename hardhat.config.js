@@ -63,7 +63,7 @@ const node = {
 export default defineConfig({
   plugins: [compilerHooks],
   solidity: {
-    version: "0.8.37",
+    version: "0.8.39",
     // Tests deploy compiled contracts by name. This builds the contracts first, also when only one test file runs.
     splitTestsCompilation: true,
     path: path.join(here, "node_modules", "solc", "soljson.js"),

@@ -8,12 +8,12 @@ __version__ = "0.30.0"
 """The program's version. Every release raises it."""
 PROTOCOL_VERSION: Final = 40
 """Raise this whenever a signed message, the job file, the merge, the evidence or the coordinator's API changes."""
-NUMERICS_VERSION: Final = 19
+NUMERICS_VERSION: Final = 20
 """Raise this whenever a bit of any step can change, or the pin of torch, transformers, peft or tokenizers does.
 
 Every compute class then gets a new id.
 """
-PINS: Final = {"transformers": "5.27.1", "peft": "0.22.0", "tokenizers": "0.23.3", "torch": "2.13.0"}
+PINS: Final = {"transformers": "5.27.1", "peft": "0.22.0", "tokenizers": "0.23.3", "torch": "2.16.0"}
 """The packages whose versions are part of every compute class. pyproject.toml has the same pins."""
 COMPATIBILITY_TAG: Final = f"p{PROTOCOL_VERSION}n{NUMERICS_VERSION}"
 """All programs of a network must have the same tag."""

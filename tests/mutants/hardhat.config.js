@@ -8,7 +8,7 @@ const here = path.dirname(fileURLToPath(import.meta.url));
 
 export default defineConfig({
   solidity: {
-    version: "0.8.37",
+    version: "0.8.39",
     splitTestsCompilation: true,
     path: path.join(here, "node_modules", "solc", "soljson.js"),
     settings: { evmVersion: "cancun", optimizer: { enabled: false }, metadata: { bytecodeHash: "none" } },
