@@ -1,7 +1,5 @@
 """Check that a tag names this version, and that the changelog dates it: `python -m scripts.check_release TAG`."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

@@ -3,8 +3,6 @@
 `make docs` runs it on the site's folder, because mkdocs leaves both out without a warning.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import sys

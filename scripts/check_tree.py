@@ -6,8 +6,6 @@
 - no requirement in a lock file that is not pinned with its hashes.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

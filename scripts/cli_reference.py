@@ -1,7 +1,5 @@
 """Generate docs/reference/cli.md from the help of the commands. Each flag is described once."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator
 

@@ -7,8 +7,6 @@ Results are kept in `runs/mutants.json`, under a digest of the fault, the contra
 an interrupted run continues where it stopped.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

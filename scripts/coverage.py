@@ -4,8 +4,6 @@ The gas tests are left out, because the instrumentation adds gas. The random cam
 counts only if a test runs it every time.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import tempfile

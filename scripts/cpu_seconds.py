@@ -6,8 +6,6 @@
 adopts such orphans, so the kernel adds their time too. It exits with the command's status.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import resource

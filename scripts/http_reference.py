@@ -1,7 +1,5 @@
 """Renders an OpenAPI schema as Markdown, for `reference.py`. So the page needs no script, and the search finds it."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

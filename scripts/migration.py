@@ -1,7 +1,5 @@
 """Writes the Alembic revision for a change of `tables.py`: `python -m scripts.migration "What changed"`."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The mutants in `tests/mutants/`: one-line faults, each with the test that must notice it."""
 
-from __future__ import annotations
-
 import ast
 import tomllib
 from collections.abc import Iterable

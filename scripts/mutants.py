@@ -1,7 +1,5 @@
 """Mutation tests: each small fault in `tests/mutants/` must make its test fail. `make mutants` calls this."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

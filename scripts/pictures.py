@@ -1,7 +1,5 @@
 """Run the tutorial "Catch a cheat", and save screenshots of its web page in docs/images. This needs Chromium."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

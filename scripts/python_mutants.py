@@ -4,8 +4,6 @@ Imports take most of the time, so one pytest session first runs all named tests 
 mutant. The child replaces the bytecode of the mutated function, and runs the named test again.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import os

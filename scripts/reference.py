@@ -3,8 +3,6 @@
 cli.md and openapi.json are generated as a whole. In the other pages, only the part between two comments is generated.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 from pathlib import Path

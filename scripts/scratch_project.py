@@ -3,8 +3,6 @@
 The copy compiles without the optimizer, which takes a third of the time. The build of this checkout stays as it is.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -4,8 +4,6 @@ Every finding of medium or high impact must be explained in `contracts/slither.t
 be reported. Slither has its own virtual environment. It uses the compiler from npm through `scripts/solc.mjs`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The arithmetics with which the portable class is compared."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """A real coordinator in a thread of the test's process."""
 
-from __future__ import annotations
-
 import secrets
 import shutil
 import threading

@@ -1,7 +1,5 @@
 """Data and a model that need no download: the bytes of Python's standard library, and a small Llama."""
 
-from __future__ import annotations
-
 import os
 import sysconfig
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A TCP proxy that breaks long connections, as a bad home link does, and counts the bytes of each HTTP request."""
 
-from __future__ import annotations
-
 import re
 import socket
 import threading

@@ -1,7 +1,5 @@
 """The calculated time and price of a job, and of the alternative: a local run on one rented card."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields, replace
 from typing import Final
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Starts programs and job processes as forks of a process that has loaded torch, which saves each the imports."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Honest training on the rounds that a job has recorded, against which its result is compared."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 

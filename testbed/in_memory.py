@@ -4,8 +4,6 @@ The coordinator keeps only the state that workers and verifiers read, and knows 
 `tests/integration/programs/test_in_memory.py` runs the same tests on them and on the real ones.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Requests for jobs of real sizes on the machines of `testbed.machines`. They have no weights and no data."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

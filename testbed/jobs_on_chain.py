@@ -1,7 +1,5 @@
 """Jobs, records, settlements and slashes on a real chain, without any training."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Controls a Hardhat or Anvil node for the lab and the tests: deploys contracts, admits verifiers and moves time."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 from dataclasses import replace

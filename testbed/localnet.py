@@ -1,7 +1,5 @@
 """A real local chain for tests. Each test deploys its own contracts, but all tests of a process share the clock."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ The RTX 4090 has the speeds of `lab.harness.step_count.count_listed_flops`, and 
 All have a home link of 20 Mbit/s and 100 ms, and an NVMe disk.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

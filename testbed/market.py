@@ -1,7 +1,5 @@
 """Real jobs with the real programs, each in a thread: a chain, a coordinator, workers and verifiers."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 import time
@@ -9,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.engine.config.spec import (
@@ -36,9 +34,6 @@ from testbed.models import chats, cpu_class
 from verifier import service as verifier_service
 from worker import service as worker_service
 from worker.trainer import StageTrainer
-
-T = TypeVar("T")
-M = TypeVar("M", bound=Message)
 
 STAKE = 2 * UNIT
 DEPOSIT = UNIT // 100
@@ -204,7 +199,7 @@ class Market:
         self.programs.append(program)
         return program
 
-    def wait_until(self, condition: Callable[[], T | None], timeout: float = 200) -> T:
+    def wait_until[T](self, condition: Callable[[], T | None], timeout: float = 200) -> T:
         """Return the first true value of `condition`. A program that crashes fails the test, unless it was banned."""
         deadline = time.monotonic() + timeout
         while not (value := condition()):
@@ -237,7 +232,7 @@ class Market:
     def records(self, job_id: str) -> list[RoundRecord]:
         return self.chain.market.list_records(self.job(job_id))
 
-    def messages(self, job_id: str, kind: type[M]) -> list[Signed[M]]:
+    def messages[M: Message](self, job_id: str, kind: type[M]) -> list[Signed[M]]:
         """Return all messages of one kind in the job's feed."""
         messages: list[Any] = []
         position = 0

@@ -1,7 +1,5 @@
 """Mints test tokens and gas through the development RPC methods of an Anvil or Hardhat node."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Mapping, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Tiny models of each family, and small data."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from functools import cache

@@ -5,8 +5,6 @@ verifiers and workers, each with its own home and a funded identity. The submitt
 are child processes, which the caller can stop, kill and restart.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Collection, Mapping, Sequence

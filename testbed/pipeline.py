@@ -1,7 +1,5 @@
 """All pipeline stages of one replica in one process, and the batches of their steps."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

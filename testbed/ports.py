@@ -1,7 +1,5 @@
 """Free TCP ports for the servers of the laboratory and the tests."""
 
-from __future__ import annotations
-
 import secrets
 
 from sentinel_market.network.testnet.process import HOST

@@ -3,8 +3,6 @@
 So they start at once, and share the memory of their libraries. See `forking.PreloadedSupervisor`.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import runpy

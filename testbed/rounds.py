@@ -1,11 +1,9 @@
 """A round in one process. It gives the same bits as a network on which the same replicas deliver."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from torch import Tensor
 
@@ -26,7 +24,6 @@ from sentinel_market.verification.claims import StepClaim, digest_claim, digest_
 from sentinel_market.verification.replay import ReplicaClaim
 
 _CLASS_ID: Final = "0" * 64
-_Message = TypeVar("_Message", LocalStepMessage, UpdateMessage)
 
 
 @dataclass(frozen=True)
@@ -133,5 +130,5 @@ def claim_round(
     return replica, updates
 
 
-def _construct(kind: type[_Message], **fields: Any) -> _Message:
+def _construct[M: (LocalStepMessage, UpdateMessage)](kind: type[M], **fields: Any) -> M:
     return kind.model_construct(**fields)

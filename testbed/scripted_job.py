@@ -11,8 +11,6 @@ With `portable_steps`, the job is mixed, and the workers of `portable_slots` tak
 Steps are real, on a tiny model in this process.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Executor, Future
@@ -21,7 +19,7 @@ from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -80,7 +78,6 @@ from verifier.device import ReplayDevice
 from verifier.jobs.loop import JobVerifier
 from verifier.rounds.records import send_empty_record
 
-M = TypeVar("M", bound=Message)
 StartJob = Callable[..., "ScriptedJob"]
 """The type of the fixtures `post_job` and `start_job`."""
 Lie = tuple[str, Callable[[Tensor], Tensor]]
@@ -575,7 +572,7 @@ class ScriptedJob:
         if settle:
             self.settle()
 
-    def post(self, sender: Participant, message: M) -> Signed[M]:
+    def post[M: Message](self, sender: Participant, message: M) -> Signed[M]:
         signed = sign_message(sender.key, message)
         # Scripts write blobs straight into the storage, on behalf of the sender.
         self.storage.uploads.update((signed.signer, digest) for digest in message.blobs)
@@ -610,7 +607,7 @@ class ScriptedJob:
     def read_blob(self, digest: str) -> bytes:
         return self.storage.blobs[digest]
 
-    def messages(self, kind: type[M]) -> list[M]:
+    def messages[M: Message](self, kind: type[M]) -> list[M]:
         return [signed.message for signed in self.storage.feed if isinstance(signed.message, kind)]
 
     @property

@@ -1,7 +1,5 @@
 """Jobs on models with the shapes of Llama 3. They have no weights and no data."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from sentinel_market.engine.config.spec import ComputeClass, DataSection, ModelSection, TrainingSection

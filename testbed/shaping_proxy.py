@@ -3,8 +3,6 @@
 It shapes the payload only, so it has no packet headers, losses or slow start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import suppress

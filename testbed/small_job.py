@@ -1,7 +1,5 @@
 """A small job file, its terms, an update and a listing."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

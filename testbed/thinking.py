@@ -1,7 +1,5 @@
 """The chat templates of models that think, as TRL ships them, and the ways to turn their thinking on and off."""
 
-from __future__ import annotations
-
 from functools import cache
 from importlib.metadata import distribution
 from pathlib import Path

@@ -4,14 +4,12 @@ They keep their keys, their connections and their loops. Unlike separate program
 process, share their reads of the chain, and poll less often.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from unittest import mock
 
 from sentinel_market.engine.models.layout import ParameterSpec
@@ -29,7 +27,6 @@ from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.utils.errors import FatalError
 from testbed.network import PASSWORD, LabNetwork
 
-T = TypeVar("T")
 Serve = Callable[[Participant], None]
 StartThreads = Callable[[Mapping[str, Serve]], None]
 """Runs each program's `serve` as the party of its name."""
@@ -41,7 +38,7 @@ _POLL_SECONDS: Final = 5
 
 
 class _InProcess(JobProcess):
-    def call(self, function: Callable[..., T], *args: Any, num_passes: int = 1) -> list[T]:
+    def call[T](self, function: Callable[..., T], *args: Any, num_passes: int = 1) -> list[T]:
         """Call the stage's method that a function of `node.process.rank` stands for."""
         if function.__name__ == "run_microbatches":
             args = args[:-1]  # A CPU keeps no layers.

@@ -1,7 +1,5 @@
 """A stand-in for `StageModel`, for the tests of decisions that do not depend on what the model computes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """The models and data on which the training and verification libraries are measured."""
 
-from __future__ import annotations
-
 import tempfile
 from dataclasses import dataclass, replace
 from pathlib import Path

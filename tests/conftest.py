@@ -1,7 +1,5 @@
 """The environment, the hooks and the fixtures that all tests share."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

@@ -1,7 +1,5 @@
 """What every part of a job's verifier works with. `verifier.jobs.table` builds the context at the job's turn."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from concurrent.futures import Executor
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The devices on which a verifier replays, and the lock by which a job's loop and a replay take turns on a device."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

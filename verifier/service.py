@@ -4,8 +4,6 @@ Once the network's owner has admitted the account, `serve` follows the jobs that
 the reports of the other verifiers (`judging`).
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from concurrent.futures import ThreadPoolExecutor

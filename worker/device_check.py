@@ -4,8 +4,6 @@ The portable class must give the known digests. A native class has no known dige
 with each other instead, and one step must be close to the CPU's. All models are generated, so nothing is downloaded.
 """
 
-from __future__ import annotations
-
 import getpass
 import re
 import time

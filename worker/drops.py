@@ -1,7 +1,5 @@
 """Tell a worker's owner how a lease has ended, and decide when the worker may return to that job."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 

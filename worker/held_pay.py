@@ -1,7 +1,5 @@
 """Follow a worker's held pay, also after the worker has left a job, and stop working for a job that never settles."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 

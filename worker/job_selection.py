@@ -4,8 +4,6 @@ A pipeline trains only when each stage has a worker, so workers gather in the jo
 functions do no I/O.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass

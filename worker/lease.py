@@ -5,8 +5,6 @@ wants to leave stays in contact, waits for the minimum hold, leaves on the chain
 current round. `worker.round` calls `LeaseManager.update` between steps and while the worker waits.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Sequence

@@ -5,8 +5,6 @@ until the step counts (`protocol.steps`). Only then does the stage apply the ste
 same number of steps.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Iterable, Sequence

@@ -5,8 +5,6 @@ less for an hour than the worker's owner accepts. The worker's log shows the rea
 unpaid. A record only holds the pay, which `worker.held_pay` follows from there.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from contextlib import suppress

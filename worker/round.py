@@ -7,15 +7,13 @@
 3. The workers wait while the verifier checks and merges the updates, and sends the next record.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from typing import Final, NoReturn, TypeVar, cast
+from typing import Final, NoReturn, cast
 
 from torch import Tensor
 
@@ -69,7 +67,6 @@ from worker.trainer import StageTrainer
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _QUALIFYING_STEP: Final = "qualifying step"
 """The outbox's label of that message. All other uploads have the `ReplicaPlan.run` of their round."""
@@ -421,7 +418,7 @@ class Round:
         while True:
             self._wait()
 
-    def retry(self, transfer: Callable[[], T]) -> T:
+    def retry[T](self, transfer: Callable[[], T]) -> T:
         """Return the result of a transfer. After a transient error, publish that error, wait, and try again."""
         while True:
             try:
@@ -478,7 +475,7 @@ class Round:
         """Queue and return the update, if an earlier process has signed the update and the files are intact."""
         try:
             signed = open_envelope(Envelope.from_bytes(self._update_file.read_bytes()))
-        except (OSError, MalformedError):
+        except OSError, MalformedError:
             return None
         message = signed.message
         if not isinstance(message, UpdateMessage) or signed.signer != self._lease.key:

@@ -4,8 +4,6 @@ This module reads the chain and the coordinator, and `worker.job_selection` has 
 leaves a job, the worker publishes the reason in a status, which the job's submitter sees.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Collection, Iterator

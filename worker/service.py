@@ -3,8 +3,6 @@
 `sentinel run worker` calls `serve`, which repeats `Worker.serve_best_job`. The training itself is in `worker.round`.
 """
 
-from __future__ import annotations
-
 import logging
 import shutil
 import threading
@@ -413,7 +411,7 @@ class Worker:
             self.close()
             # Stay in contact while leaving, so that the verifier tests the job before it blames this worker.
             lease_manager.release()
-        except (KeyboardInterrupt, DeviceError):
+        except KeyboardInterrupt, DeviceError:
             self._delete_files(job)
             lease_manager.try_to_leave()
             raise

@@ -1,7 +1,5 @@
 """Bring a worker's stage to the job's newest record, from the state in memory or on the disk if possible."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import suppress

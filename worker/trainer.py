@@ -1,7 +1,5 @@
 """The stage that a worker trains, and the trials that the worker runs before claiming a slot."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

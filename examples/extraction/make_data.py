@@ -3,8 +3,6 @@
 Usage: python make_data.py DIRECTORY [SEED]
 """
 
-from __future__ import annotations
-
 import json
 import random
 import sys

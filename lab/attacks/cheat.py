@@ -1,7 +1,5 @@
 """Apply the attacks of `updates.py` and `lazy.py` to one round of an in-process pipeline."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack

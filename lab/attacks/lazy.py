@@ -1,7 +1,5 @@
 """Shortcuts of lazy workers, which compute something cheaper than the real step and publish its results."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager

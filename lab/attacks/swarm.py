@@ -1,7 +1,5 @@
 """The cheats of a swarm, which mix the paper's attacks."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

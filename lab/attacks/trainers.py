@@ -1,7 +1,5 @@
 """Trainers that cheat inside the real worker program. The demo starts them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import ClassVar, Final

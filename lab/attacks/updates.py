@@ -3,8 +3,6 @@
 Each attack maps the honest tensor and an `AttackContext` to a false tensor of the same shape.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Lazy verifiers, which take their pay and skip their audits. Each changes one part of the real verifier."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from sentinel_market.engine.config.training import training_config

@@ -1,7 +1,5 @@
 """Weights of a Llama from which true steps are cheap. A cheat would steer a swarm to them with false updates."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final
 

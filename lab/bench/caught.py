@@ -1,7 +1,5 @@
 """Audit the false rounds of every attack, in fp32 and bf16, and print how many audits blame the right stage."""
 
-from __future__ import annotations
-
 import argparse
 from collections import Counter
 from collections.abc import Iterator, Sequence

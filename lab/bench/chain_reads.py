@@ -4,8 +4,6 @@ All slots are held and have earned pay, and the record pays all of them. The con
 does. The bytes are those of the node's JSON responses, without HTTP headers or compression.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from pathlib import Path

@@ -9,8 +9,6 @@ claims its slot again. The table has the mean net pay less the price of the true
 pay. The only fine is a deposit of one step's price for each drop. In the control, every replay passes.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import math

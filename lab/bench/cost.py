@@ -6,8 +6,6 @@ Every process has one thread. A program counts with its launcher and its job pro
 roster, which comes before the first step, so start-up is left out on both sides and is printed separately.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import os

@@ -5,8 +5,6 @@ so the check cannot help the honest runs. The attacks then change the final weig
 Dead columns keep all rows, and only the noise of the outer step undoes them.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """How many CPU seconds does `sentinel_detector` take to check 1,024 tokens of 4,096 channels, and in its example?"""
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import runpy

@@ -1,7 +1,5 @@
 """How often does `sentinel_detector` flag honest workers, through a warm-up, a decay and a change of data?"""
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import multiprocessing

@@ -5,8 +5,6 @@ read the same number of rows in a step. The pipelines send tensors of 4 bits. A 
 the rounds, so that their tokens for the loss of the whole replicas can be interpolated.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator
 from dataclasses import replace

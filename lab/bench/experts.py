@@ -5,8 +5,6 @@ number of validation tokens that it gets, divided by the mean of its layer. It i
 exported model. The coefficient 0 switches the load-balancing loss off.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from collections.abc import Iterator

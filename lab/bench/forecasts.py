@@ -1,7 +1,5 @@
 """Print the tables of docs/forecasts.md. Nothing is trained: the quote's own functions plan and price each job."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial

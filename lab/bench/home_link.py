@@ -8,8 +8,6 @@ A byte of a blob is a repeat if that party has transferred it before. So is ever
 worker or the verifier downloads, because it has had the state already. The submitter's bytes are counted apart.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

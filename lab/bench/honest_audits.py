@@ -4,8 +4,6 @@ The worker and the verifier are separate interpreters, each with its own job pro
 of a run in a random order, and restarts its job process halfway.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import os

@@ -7,8 +7,6 @@ notes, the job's page and `/metrics`. A delay counts the records since the first
 The draws are secret, so no count of proofs could show a verifier that prefers short updates.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import logging
@@ -30,13 +28,13 @@ from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.node.job.catch_up import CheckpointSource
 from sentinel_market.node.participant import Participant
-from sentinel_market.protocol.messages import Signed, sign_message
+from sentinel_market.protocol.messages import Message, Signed, sign_message
 from sentinel_market.submitter.following.history import JobHistory
 from sentinel_market.submitter.following.incidents import describe_incidents
 from testbed.localnet import Party, run_localnet
 from testbed.market import Market, run_market
 from testbed.models import load_test_model, write_model
-from testbed.scripted_job import ROUNDS, M, ScriptedJob
+from testbed.scripted_job import ROUNDS, ScriptedJob
 from verifier.audits.replica import Replayer
 
 REPLAYERS: Final = {"honest": Replayer, "replays nothing": NoReplays, "guesses the secrets": GuessesSecrets}
@@ -81,7 +79,7 @@ class JobOnMarket(ScriptedJob):
             self.train(replica=plan.replica, local_steps=1 + plan.members[0].slot % 2, settle=False)
         self._finish_round()
 
-    def post(self, sender: Participant, message: M) -> Signed[M]:
+    def post[M: Message](self, sender: Participant, message: M) -> Signed[M]:
         for digest in message.blobs:
             sender.coordinator.put_blob(self.id, self.storage.blobs[digest])
         signed = sign_message(sender.key, message)
@@ -91,7 +89,7 @@ class JobOnMarket(ScriptedJob):
     def read_blob(self, digest: str) -> bytes:
         return self.market.blob(self.id, digest)
 
-    def messages(self, kind: type[M]) -> list[M]:
+    def messages[M: Message](self, kind: type[M]) -> list[M]:
         return [signed.message for signed in self.market.messages(self.id, kind)]
 
     def rebuild(self) -> list[Checkpoint]:

@@ -11,8 +11,6 @@ first step to the last, and quantizes nothing.
 `--noise-control` repeats each run without the noise of the outer step.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 from collections.abc import Iterator, Sequence

@@ -11,8 +11,6 @@ Three cheats that state twice their steps hold the median, so their norms are fr
 clamp, which is much tighter with these 8 local steps than with the hundreds of a real job.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from collections.abc import Collection, Iterator, Sequence
@@ -148,7 +146,7 @@ class Cheats:
             optimizer.step()
             if not self._attack.overstates:
                 lies.data.renorm_(2, 0, bound)
-        return [*map(self._contribute, self._honest, lies.detach()), *self._honest[num_cheats:]]
+        return [*map(self._contribute, self._honest, lies.detach(), strict=False), *self._honest[num_cheats:]]
 
     def _score(self, lies: Tensor) -> Tensor:
         loss, state = self._swarm.differentiable_loss, self._state

@@ -13,8 +13,6 @@ forward pass until its backward pass. In the run `recompute`, it keeps only thos
 sleeps again for the others. That time counts as neither busy nor computing.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 import time

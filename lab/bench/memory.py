@@ -10,8 +10,6 @@ interpreter for each. The pages of mapped files do not count, because the kernel
 With `--stages`, that worker has the first stage of a pipeline. On a CPU, its RAM also holds the stage's gradient.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -4,8 +4,6 @@ All replicas share their weights and average their gradients in every step. So e
 and only the tensors between the stages are split, falsified and observed for each worker.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Mapping

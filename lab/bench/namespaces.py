@@ -9,8 +9,6 @@ The namespaces cannot reach the model hub, so the jobs train a tiny model. With 
 HTTP proxy of this machine that accepts them at 10.77.0.254, and the first job trains SmolLM2.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

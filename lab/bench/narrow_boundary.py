@@ -8,8 +8,6 @@ the token ids crosses the boundaries. The *gap* is the control's loss minus that
 A run takes about six minutes on one core.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 from collections.abc import Iterator, Sequence

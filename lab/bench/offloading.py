@@ -12,8 +12,6 @@ The portable class is traced with its eager kernels, which need the most memory.
 layers, in two local steps.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import json

@@ -3,8 +3,6 @@
 This is no benchmark itself. `lab.bench.programs` starts it as a process.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import time

@@ -4,8 +4,6 @@ This is no benchmark itself. `lab.bench.link_speed` starts it as a process. The 
 never be audited.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """The SENTINEL paper's experiment: three of eight workers in each stage cheat, with and without the checks."""
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Draw the figure of the paper's experiment: the three loss curves, and what has become of each worker."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Final

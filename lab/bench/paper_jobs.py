@@ -3,8 +3,6 @@
 This is no benchmark itself. `paper` runs these jobs.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections import Counter
@@ -30,13 +28,13 @@ from sentinel_market.node.participant import Participant
 from sentinel_market.node.process.job_process import native_class
 from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.market import LeaseId, RoundRecord
-from sentinel_market.protocol.messages import RoundMessage, Signed, ValidationLossMessage, sign_message
+from sentinel_market.protocol.messages import Message, RoundMessage, Signed, ValidationLossMessage, sign_message
 from sentinel_market.protocol.settlement import PERIODS_PER_SLOT
 from sentinel_market.utils.errors import FatalError
 from testbed.corpus import small_llama, standard_library
 from testbed.honest import build_stages
 from testbed.rounds import train_round
-from testbed.scripted_job import M, ScriptedJob
+from testbed.scripted_job import ScriptedJob
 
 SEQ_LEN: Final = 32
 BATCH_SIZE: Final = 8
@@ -143,7 +141,7 @@ class _LargeJob(ScriptedJob):
             self._states = super().rebuild()
         return list(self._states)
 
-    def post(self, sender: Participant, message: M) -> Signed[M]:
+    def post[M: Message](self, sender: Participant, message: M) -> Signed[M]:
         """Skip the coordinator's checks, which search the whole feed for a duplicate."""
         signed = sign_message(sender.key, message)
         self.storage.feed.append(signed)

@@ -1,7 +1,5 @@
 """The SENTINEL paper's first table, with `sentinel_detector` alone: no replay, and bans by strikes."""
 
-from __future__ import annotations
-
 import argparse
 import copy
 import math

@@ -3,8 +3,6 @@
 This is no benchmark itself. `cheats` plays these jobs, which are cheap enough to show a gain of a few percent.
 """
 
-from __future__ import annotations
-
 import hmac
 import itertools
 import math

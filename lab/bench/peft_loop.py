@@ -1,7 +1,5 @@
 """The reference for the training library: an ordinary loop of `transformers`, `peft` and `torch.optim.AdamW`."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping
 from pathlib import Path

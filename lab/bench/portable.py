@@ -1,7 +1,5 @@
 """Does this machine give the known digests of the portable class and of the host's arithmetic?"""
 
-from __future__ import annotations
-
 import argparse
 import json
 import platform

@@ -1,7 +1,5 @@
 """Post and run one small job with the real programs. Several benchmarks and tests share these parts."""
 
-from __future__ import annotations
-
 import math
 import secrets
 import tempfile

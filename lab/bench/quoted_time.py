@@ -5,8 +5,6 @@ Each trains LoRA adapters of a random Llama of width 128 with the default option
 to the last record, and `training` the part of it after the first roster. Run this on an otherwise idle machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import tempfile

@@ -7,8 +7,6 @@ coordinator processes, neighbours use different ones, and a member turns to the 
 The control has two coordinators that each keep their own relay in memory.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import secrets

@@ -7,8 +7,6 @@ AdamW takes no local steps, and the continuous Muon takes one long round.
 check, which would take longer than the steps. `adamw` and `muon` pretrain the toy of `lab.bench.learning`.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator
 from dataclasses import replace

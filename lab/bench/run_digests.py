@@ -6,8 +6,6 @@ The control is a run with a slightly higher learning rate, whose digest must dif
 For the worst-rounding simulated card, start this with `python -m testbed.simulated_cuda --other-rounding`.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import io

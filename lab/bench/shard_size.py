@@ -1,7 +1,5 @@
 """Measure the size of the shards of text files. This downloads the tokenizer of SmolLM2."""
 
-from __future__ import annotations
-
 import argparse
 import zlib
 from pathlib import Path

@@ -8,8 +8,6 @@ A case is a state and the bits of an update, such as `small/4`. The state `neare
 rounding. All cases of a seed start from the same weights, and read the same batches.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext

@@ -6,8 +6,6 @@ At a strike-out, the replica stops and is left out of the merge, and a new worke
 of an honest replica passes at the end of the next round.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import sys

@@ -11,8 +11,6 @@ packages, but only to those that the wheel requires.
     python -m lab.bench.upgrade
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """`sentinel-lab demo`, `sentinel-lab demo-run` and `sentinel-lab real-run`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """The command `sentinel-lab`."""
 
-from __future__ import annotations
-
 import os
 from typing import Final, NoReturn
 

@@ -1,7 +1,5 @@
 """`sentinel-lab worker`."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 from urllib.parse import urlsplit

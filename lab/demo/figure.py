@@ -1,7 +1,5 @@
 """Draw the README's figure from a demo run: the loss, the EMA check's metric with its threshold, and the slash."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

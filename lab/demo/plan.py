@@ -7,8 +7,6 @@
 A lie that opens a round is cheap to prove, because a replay ends at the first false tensor.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final

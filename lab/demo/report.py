@@ -1,7 +1,5 @@
 """Write the report of a job as one self-contained HTML page."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from html import escape
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The demo from start to end. It follows `sentinel tune`, adds a cheat and a crash, and checks all balances."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Sequence

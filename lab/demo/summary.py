@@ -1,7 +1,5 @@
 """The demo's summary.json, and the checks that decide whether the demo has succeeded."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from pydantic import BaseModel, PlainSerializer

@@ -1,7 +1,5 @@
 """Controls for the small state of local steps. They apply to the stages of this process only."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from unittest.mock import patch
 

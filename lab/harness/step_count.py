@@ -5,8 +5,6 @@ extrapolated. Each kernel takes as long as its FLOPs or its bytes, whichever is 
 of streamed layers are assumed to overlap perfectly. The simulated device is part of the tests, so use a checkout.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tables of measurements."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from rich import box

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -36,7 +36,6 @@ PATH: Final = click.Path(path_type=Path)
 yes_option = click.option("--yes", "-y", is_flag=True, help="Skip the confirmation prompt.")
 device_option = click.option("--device", help=DEFAULT_DEVICE_HELP)
 base_option = click.option("--base", type=PATH, help="Local copy of a base model that is not on the Hub.")
-_F = TypeVar("_F", bound=Callable[..., Any])
 
 
 class CommandContext:
@@ -195,7 +194,7 @@ class CommandContext:
             return {}
 
 
-def command(
+def command[F: Callable[..., Any]](
     name: str,
     *,
     example: str,
@@ -203,7 +202,7 @@ def command(
     dry_run_flag: bool = False,
     checks_pins: bool = False,
     command_class: type[click.Command] = click.Command,
-) -> Callable[[_F], click.Command]:
+) -> Callable[[F], click.Command]:
     """Turn a function into a click command, which passes it a `CommandContext` as its first argument.
 
     Args:
@@ -214,7 +213,7 @@ def command(
             gets money back may need them.
     """
 
-    def decorate(function: _F) -> click.Command:
+    def decorate(function: F) -> click.Command:
         def run(*args: Any, as_json: bool = False, dry_run: bool = False, **kwargs: Any) -> Any:
             if checks_pins:
                 from sentinel_market.utils.packages import require_pinned_versions
@@ -246,12 +245,12 @@ def command(
     return decorate
 
 
-def subcommand(
+def subcommand[F: Callable[..., Any]](
     group: click.Group, name: str, *, example: str, json_flag: bool = True, checks_pins: bool = False
-) -> Callable[[_F], click.Command]:
+) -> Callable[[F], click.Command]:
     """Like `command`, but also add the command to a group."""
 
-    def decorate(function: _F) -> click.Command:
+    def decorate(function: F) -> click.Command:
         new_command = command(name, example=example, json_flag=json_flag, checks_pins=checks_pins)(function)
         group.add_command(new_command)
         return new_command
@@ -259,10 +258,10 @@ def subcommand(
     return decorate
 
 
-def combine_options(*options: Callable[[Any], Any]) -> Callable[[_F], _F]:
+def combine_options[F: Callable[..., Any]](*options: Callable[[Any], Any]) -> Callable[[F], F]:
     """Return a decorator that adds click's options to a command. The help shows them in this order."""
 
-    def decorate(function: _F) -> _F:
+    def decorate(function: F) -> F:
         for option in reversed(options):
             function = option(function)
         return function

@@ -4,8 +4,6 @@ The coordinator is the HTTP server through which submitters, workers and verifie
 are files such as training data and checkpoints. The *gateway* settings are its TLS and its limits on connections.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Map every exception of a command to one message and a documented exit code."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

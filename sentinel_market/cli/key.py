@@ -1,7 +1,5 @@
 """`sentinel key`: create, import, list and rotate identities."""
 
-from __future__ import annotations
-
 import sys
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The command `sentinel`. Each subcommand has its own module, which is imported only when it is used."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import sys

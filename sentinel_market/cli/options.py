@@ -1,7 +1,5 @@
 """Derives the flags of `sentinel tune` and `sentinel job continue` from the declared options, and parses them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import cached_property

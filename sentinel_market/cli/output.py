@@ -5,8 +5,6 @@ may come from strangers, so it is never read as markup and its control character
 paragraphs wrap. Lines break between words, so addresses and digests stay whole.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import io

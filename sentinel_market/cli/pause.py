@@ -1,7 +1,5 @@
 """`sentinel pause` and `sentinel unpause`. They reach a program through its `PauseSwitch`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import click

@@ -1,7 +1,5 @@
 """`sentinel job pledge` and `sentinel job refund`, the commands of a pool's backers. They need no torch."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

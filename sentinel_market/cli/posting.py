@@ -1,7 +1,5 @@
 """Show the quote of a job on a network, ask for confirmation, and call `submitter.tune`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path

@@ -110,7 +110,7 @@ def verify(context: CommandContext, folder: Path, *, chain: bool) -> int:
 
     try:
         reader = context.reader
-    except (ConfigError, ChainMismatchError, ChainUnavailableError):
+    except ConfigError, ChainMismatchError, ChainUnavailableError:
         reader = None
     check = verify_result(folder, reader)
     lines = list(check.sentences)

@@ -3,8 +3,6 @@
 The worker and the verifier open a `Participant` for the identity NAME, and pass it to the program's main loop.
 """
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 import click

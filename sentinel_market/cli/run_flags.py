@@ -1,7 +1,5 @@
 """The flags of `sentinel tune` and `sentinel job continue` that control the command, and not the training."""
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import dataclass
 from pathlib import Path

@@ -3,8 +3,6 @@
 Stake and earnings are held in the vault, so `send all` first withdraws what it can, and starts to unbond the stake.
 """
 
-from __future__ import annotations
-
 import click
 
 from sentinel_market.cli.common import CommandContext, command, yes_option

@@ -3,8 +3,6 @@
 click's own guesses are often unrelated, and click stops at the first mistake.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from difflib import get_close_matches

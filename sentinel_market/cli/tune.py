@@ -4,8 +4,6 @@
 for a network. Both import torch, so they are imported only when a command runs, and `--help` stays fast.
 """
 
-from __future__ import annotations
-
 from dataclasses import fields
 from typing import Any
 

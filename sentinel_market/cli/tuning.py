@@ -1,7 +1,5 @@
 """Show a local run's plan, ask for confirmation, and call `train.tune`. `posting.py` reuses the helpers here."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any

@@ -4,8 +4,6 @@ It joins the routes of `api` and `page`, starts the background tasks, and turns 
 one sentence of plain text.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

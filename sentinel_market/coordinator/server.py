@@ -4,8 +4,6 @@ uvicorn does not accept the connections itself. `gateway.connections.Listener` a
 limits and TLS, and then hands each connection to uvicorn's HTTP protocol.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import importlib.util

@@ -1,7 +1,5 @@
 """The settings that the operator of a coordinator chooses."""
 
-from __future__ import annotations
-
 import ipaddress
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -5,8 +5,6 @@ backend or a network. The folder `project` links to pyproject.toml and the licen
 The format follows PEP 427.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """Derives the workload of a spec on a given machine."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from sentinel_market.engine.config.spec import TrainSpec

@@ -1,7 +1,5 @@
 """The measured speed and memory of a machine."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 from pydantic import Field

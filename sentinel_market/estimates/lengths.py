@@ -1,7 +1,5 @@
 """Measures the lengths of the sequences that a run really computes, from which its times and prices follow."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import Final

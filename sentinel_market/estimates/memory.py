@@ -7,8 +7,6 @@ that pass through a streamed layer together (see `stages.streaming`), or RESIDEN
 stream their trained layers (see `stages.offloading`), and have one such plan, whose group is `offloaded_group`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Chooses how a device holds a run's stages, whole or by layer streaming, and builds them. No choice changes a bit."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """The FLOPs and the bytes of a model. They depend on no machine, and need no torch."""
 
-from __future__ import annotations
-
 from sentinel_market.engine.config.spec import ModelSection
 
 

@@ -1,7 +1,5 @@
 """Benchmarks this machine's training throughput and its disk."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import sys
@@ -9,7 +7,7 @@ import tempfile
 import timeit
 from collections.abc import Callable
 from functools import cache
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import torch
 
@@ -31,8 +29,6 @@ from sentinel_market.engine.values.batches import Microbatch
 from sentinel_market.estimates.sizes import forward_flops
 from sentinel_market.utils.errors import ConfigError, ProcessFailedError
 from sentinel_market.utils.isolation import run_isolated
-
-T = TypeVar("T")
 
 
 class _Sizes(NamedTuple):
@@ -84,7 +80,7 @@ def measure_portable_flops(device: str) -> int:
     return measure_in_child(device, _measure_portable_flops, device, implementation)
 
 
-def measure_in_child(device: str, function: Callable[..., T], *args: object) -> T:
+def measure_in_child[T](device: str, function: Callable[..., T], *args: object) -> T:
     """Call a benchmark in a child process. Raises ConfigError if the device fails."""
     try:
         return run_isolated(function, *args, timeout=COMPILE_SECONDS)

@@ -4,8 +4,6 @@ The times follow from FLOP counts and from the speeds that the machine has measu
 calculated, and were never measured on a GPU.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Final

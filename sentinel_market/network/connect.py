@@ -1,7 +1,5 @@
 """Connect to the coordinator that a network's manifest names."""
 
-from __future__ import annotations
-
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.signing import SigningKey

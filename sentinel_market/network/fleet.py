@@ -4,8 +4,6 @@ Each step reads the chain and sends only what is missing, so an interrupted comm
 units, and gas is in wei.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final

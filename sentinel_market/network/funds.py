@@ -4,8 +4,6 @@ Each function is safe to repeat after a crash. ERC-20 amounts are in base units,
 its hot key need gas.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Iterator

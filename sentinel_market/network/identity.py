@@ -1,7 +1,5 @@
 """Choose the identity that a command uses, write the first password, and rotate hot keys."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

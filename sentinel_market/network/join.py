@@ -4,8 +4,6 @@ Because the join line has the manifest's digest, an impostor cannot replace the 
 certificate. A home uses one network at a time.
 """
 
-from __future__ import annotations
-
 import re
 import ssl
 from contextlib import closing

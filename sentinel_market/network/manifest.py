@@ -4,8 +4,6 @@ The `Manifest` is the same for all members, and the digest in the join line auth
 machine's URLs, and is saved as the network file.
 """
 
-from __future__ import annotations
-
 import hashlib
 import operator
 import ssl
@@ -45,7 +43,7 @@ def _require_all_contracts(contracts: dict[str, str]) -> dict[str, str]:
 def _require_certificate(text: str) -> str:
     try:
         client_context(text)
-    except (ssl.SSLError, ValueError, TypeError):
+    except ssl.SSLError, ValueError, TypeError:
         raise ValueError("it is not a PEM certificate") from None
     return text
 

@@ -1,7 +1,5 @@
 """Read an account's pay in a job, for the worker's log and `sentinel status`. Amounts are in base units."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 

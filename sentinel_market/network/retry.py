@@ -1,14 +1,12 @@
 """Backoff and log throttling for the retry loops of long-running programs."""
 
-from __future__ import annotations
-
 import logging
 import math
 import re
 from collections import Counter
 from collections.abc import Callable
 from time import monotonic, sleep
-from typing import Final, TypeVar
+from typing import Final
 
 from sentinel_market.network.transport.client import RequestRefusedError
 from sentinel_market.protocol.market import Job
@@ -25,7 +23,6 @@ from sentinel_market.utils.text import escape_controls, format_duration
 
 log = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
 _RETRY_SECONDS: Final = 2.0
 _FIRST_CONTACT_SECONDS: Final = 120
 """A program that has never reached its network gives up after this time, because the address may be wrong."""
@@ -67,7 +64,7 @@ class WarningLog:
             self._logger.info(sentence)
 
 
-def retry_outages(action: Callable[[], _T], *, has_joined: Callable[[], bool] = lambda: False) -> _T:
+def retry_outages[T](action: Callable[[], T], *, has_joined: Callable[[], bool] = lambda: False) -> T:
     """Return the result of an action that is safe to repeat. While the coordinator or the chain is down, warn and wait.
 
     Args:

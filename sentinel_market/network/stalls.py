@@ -1,7 +1,5 @@
 """Local timers for detecting stalls (`protocol.waits`). They keep running when the chain or the coordinator halts."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """The base of the classes that repeat a task in a thread of their own, such as a heartbeat."""
 
-from __future__ import annotations
-
 import threading
 from abc import ABC, abstractmethod
 from typing import Self

@@ -1,7 +1,5 @@
 """The source of time of a worker or a verifier. Tests replace the clock, so that a timeout needs no waiting."""
 
-from __future__ import annotations
-
 import time
 
 

@@ -3,8 +3,6 @@
 `open_participant` connects to the chain and the coordinator, and yields the `Participant` that `serve` takes.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

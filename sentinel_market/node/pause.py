@@ -1,7 +1,5 @@
 """The flag file with which `sentinel pause` pauses a worker or a verifier, even before the program starts."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path

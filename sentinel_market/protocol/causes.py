@@ -3,8 +3,6 @@
 Programs compare these enums. The sentences are only for display.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum, auto
 from typing import Final
 

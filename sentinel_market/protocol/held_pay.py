@@ -3,8 +3,6 @@
 These are pure functions, for the worker's log, `sentinel status` and the page.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

@@ -3,8 +3,6 @@
 Amounts are in base units, times are Unix seconds of the chain's clock, and addresses are checksummed.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, Final, Literal
 

@@ -7,8 +7,6 @@ A *mixed* job names the portable class beside its native class. `JobSpec.by_clas
 The file is public JSON. It holds no examples, no local paths and no money. Prices and the verifier are on the chain.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 from collections.abc import Collection

@@ -3,8 +3,6 @@
 The workers and the verifier both call `find_laggards` on the chain's records, so the request to leave needs no message.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from itertools import pairwise

@@ -3,8 +3,6 @@
 They are shared here, so that `submitter.quoting.planner` can check a job against them before the user pays.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from sentinel_market.utils.blobs import JsonModel

@@ -3,8 +3,6 @@
 They are self-reported, and not verified.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from typing import Annotated, Final, Literal

@@ -4,8 +4,6 @@ Digests and ids are 64 hex digits without a prefix, and addresses are checksumme
 are block timestamps in seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from functools import cached_property

@@ -12,13 +12,11 @@ Messages hold no tensors, only the digests of their blobs.
 millionths. `EvidenceIndex` is not a message, but a small JSON blob that names others.
 """
 
-from __future__ import annotations
-
 import operator
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Annotated, Final, Generic, Literal, TypeVar
+from typing import Annotated, Final, Literal
 
 from blake3 import blake3
 from pydantic import Field, TypeAdapter, ValidationError, with_config
@@ -488,8 +486,6 @@ Message = (
     | RulingMessage
 )
 _MESSAGE: TypeAdapter[Message] = TypeAdapter(Annotated[Message, Field(discriminator="kind")])
-M = TypeVar("M", bound=Message)
-M_co = TypeVar("M_co", bound=Message, covariant=True)
 
 
 ROUNDS_TOPIC: Final = "rounds"
@@ -527,13 +523,13 @@ def find_topic(message: Message, num_stages: int) -> str:
 
 
 @dataclass(frozen=True)
-class Signed(Generic[M_co]):
+class Signed[M: Message]:
     """A message with the address of the key that signed it.
 
     A valid signature does not prove permission. The receiver must check that `signer` may send this message.
     """
 
-    message: M_co
+    message: M
     digest: str
     signer: str
     envelope: Envelope = field(repr=False)
@@ -547,7 +543,7 @@ def collect_drops(messages: Iterable[RoundMessage]) -> dict[LeaseId, Reason]:
     return drops
 
 
-def sign_message(key: SigningKey, message: M) -> Signed[M]:
+def sign_message[M: Message](key: SigningKey, message: M) -> Signed[M]:
     """Sign a message. The job's id in it ties the signature to one chain and one deployment."""
     text = message.model_dump_json()
     digest = _message_digest(text)

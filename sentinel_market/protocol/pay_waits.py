@@ -6,8 +6,6 @@ The accounts of a replica then keep the same update, so one replay closes a peri
 `num_staffed` counts the replicas that work, and `num_devices` the devices on which the verifier replays.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -6,8 +6,6 @@ Pools and jobs have separate numbers, because a job gets its number only when it
 and times are block timestamps in seconds.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import asdict, dataclass
 from typing import Annotated, Final, Literal

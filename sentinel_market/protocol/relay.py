@@ -4,8 +4,6 @@ A stage puts each activation or gradient under a `TensorKey`, and its neighbour 
 the digests, so no tensor enters the feed or the blob store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Annotated, Final, NamedTuple, Self
 

@@ -5,8 +5,6 @@ scheduler is needed. The verifier ends the round with `build_roster` and `build_
 then by stage.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections import Counter, defaultdict

@@ -6,8 +6,6 @@ sends *settlements*, each of which decides the pay for one *pay period*: see `ve
 Steps are counted for each stage here, so their pay is always `steps * Terms.price`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final

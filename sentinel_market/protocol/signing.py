@@ -5,8 +5,6 @@ eth-keys uses coincurve where it is installed, and pure Python otherwise. The la
 more slowly. Verifiers must accept the same signatures with both, so this module checks the ranges of r, s and v itself.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import Any

@@ -7,8 +7,6 @@ A step timeout could not replace these heartbeats. It has to allow for the slowe
 long to notice a laptop that has gone to sleep.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 
 from pydantic import Field

@@ -4,8 +4,6 @@ A step counts if the messages of all stages precede the replica's first stop in 
 A stage applies a step only once it counts. A replica of one stage has nothing to agree on, and sends no such messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import pairwise
 from typing import Final

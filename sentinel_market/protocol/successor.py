@@ -4,8 +4,6 @@ The organizer chooses only a recorded checkpoint and a learning rate, and the po
 `derive_successor` turns these into the job file. The verifier derives it again, and compares the bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from decimal import Decimal

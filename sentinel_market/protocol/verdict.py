@@ -1,7 +1,5 @@
 """Whether a job is a success. The submitter's commands, its result and the job's page all ask `judge_job`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -6,8 +6,6 @@ These are pure functions of the job on the chain and of its participants' status
 A stall is an overdue record, and not a late step, because every party reads the same time of a record from the chain.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence

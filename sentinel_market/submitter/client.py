@@ -8,8 +8,6 @@ three share one `Connection`. A repeated command must not pay twice, so `post` f
 request*: one whose job file this machine has saved under the same `Quote.fingerprint`.
 """
 
-from __future__ import annotations
-
 import secrets
 from contextlib import suppress
 from dataclasses import replace
@@ -234,7 +232,7 @@ class Client:
         money = 0 if quote.pool else quote.budget  # Backers pay for the job of a pool.
         try:
             require_funds(self.chain, self.identity, money=money, needs_hot_key=False)
-        except (ConfigError, CoordinatorUnavailableError):
+        except ConfigError, CoordinatorUnavailableError:
             if not self._may_have_paid(quote):
                 raise
 

@@ -1,7 +1,5 @@
 """What a `Client` shares with its handles: the chain, the coordinator, the key and the local copies of jobs."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import ExitStack, closing
 from functools import cached_property

@@ -1,7 +1,5 @@
 """`JobHandle`, which follows one job on a network and collects its result."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The options of a job on a network: the trainer's options and the market's options."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

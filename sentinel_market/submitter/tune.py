@@ -1,7 +1,5 @@
 """A job on a network from its quote to its result, for `sentinel_market.tune` and `sentinel tune`."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Collection, Mapping
 from contextlib import closing, suppress

@@ -9,8 +9,6 @@ for the answer. So no process begins a collective until all are ready for it. Th
 any error.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import tempfile

@@ -5,15 +5,12 @@ that merges the same replicas. Without rounds, the same calls take one step: eac
 `optimizer` applies their mean. Both `loop` and `data_parallel` call the methods.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TypeVar
 
 from sentinel_market.engine.compute.classes import class_settings, restart_threads
 from sentinel_market.engine.compute.device import is_cpu
@@ -43,7 +40,6 @@ from sentinel_market.utils.mapped import Blob
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 Rows = Batch | LocalSteps
 """The rows of a replica's round, or without rounds those of a device's step."""
 StageGradients = Sequence[QuantizedGradient]
@@ -180,7 +176,7 @@ class DeviceTrainer:
         with self._layer_runner.run_plainly():
             return self.run_with_fallback(partial(apply, batches, gradients))
 
-    def run_with_fallback(self, action: Callable[[], T]) -> T:
+    def run_with_fallback[T](self, action: Callable[[], T]) -> T:
         """Call an action in the run's compute class.
 
         If the action fails with the optimizer on a GPU, the optimizer moves to the host, and the action is repeated.

@@ -3,8 +3,6 @@
 Nothing here imports torch, so a mistake is reported at once.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection, Iterator, Mapping

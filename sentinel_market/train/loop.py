@@ -4,8 +4,6 @@
 `output.state` keeps the progress in the output folder.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterator, Sequence

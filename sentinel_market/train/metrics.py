@@ -3,8 +3,6 @@
 Each comparison runs in time linear in the length of the texts. This module does not import torch.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex
@@ -226,7 +224,7 @@ def _read_fields(text: str) -> dict[tuple[str, ...], object]:
     try:  # `int` refuses NaN and Infinity.
         value = json.loads(text, parse_int=read_number, parse_float=read_number, parse_constant=int)
         return dict(_flatten(value))
-    except (ValueError, ArithmeticError):
+    except ValueError, ArithmeticError:
         return {}
 
 

@@ -15,8 +15,6 @@ With t = checkpoint.step + 1 and lr = learning_rate_at(position), a step is:
 Powers are taken by repeated squaring, and the learning rate is rounded to 12 decimals, so that libm cannot differ.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

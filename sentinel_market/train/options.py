@@ -1,11 +1,9 @@
 """The options of a training run, as a user gives them in Python, as flags, or in a TOML file."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Any, Final, Literal, Self, TypeVar
+from typing import Annotated, Any, Final, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field, WithJsonSchema
 
@@ -61,8 +59,6 @@ EVALUATE_OPTIONS: Final = {
 _EXPONENTS: Final = str.maketrans({"K": "e3", "M": "e6", "B": "e9", "T": "e12"})
 """Turns a count such as "1.5B" into "1.5e9"."""
 _NUMBER: Final = re.compile(r"-?(\d+\.?\d*|\.\d+)(e-?\d+)? ?%?", re.ASCII)
-
-T = TypeVar("T")
 
 
 def _wrap_single_item(value: object) -> object:
@@ -434,7 +430,7 @@ def parse_share(validation: object) -> int | None:
     return max(1, round(share * spec.PPM)) if share else 0
 
 
-def given_or(given: T | None, default: T) -> T:
+def given_or[T](given: T | None, default: T) -> T:
     """Return an option's value, or the default if it has none."""
     return default if given is None else given
 

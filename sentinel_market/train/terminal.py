@@ -1,7 +1,5 @@
 """Prints a run's progress and result. A terminal gets a progress bar, and a pipe gets plain lines."""
 
-from __future__ import annotations
-
 import math
 import sys
 import textwrap

@@ -7,8 +7,6 @@
 `sentinel tune` calls the same functions, and asks for a confirmation after the first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass, field

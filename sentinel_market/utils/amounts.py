@@ -4,8 +4,6 @@ In the code, an amount is an integer of *base units*, the smallest unit of the E
 `10**18` base units are shown as `1 TEST`. `use_currency` sets the currency for the whole process.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Content addressing, and the base class of data that is stored or sent as JSON."""
 
-from __future__ import annotations
-
 from typing import Final, Self
 
 from blake3 import blake3

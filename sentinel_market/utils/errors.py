@@ -24,8 +24,6 @@ SentinelError                       1
         ProtocolMismatchError
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -1,7 +1,5 @@
 """Atomic writes, lock files, and readable messages for disk errors."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

@@ -5,8 +5,6 @@ Unlike PR_SET_PDEATHSIG, this works on every Unix and from every thread. The for
 fit, because it runs the user's script again in each child.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

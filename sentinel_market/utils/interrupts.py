@@ -1,7 +1,5 @@
 """Reliable delivery of Ctrl-C, and other signals that act like it."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

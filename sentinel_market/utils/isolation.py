@@ -5,8 +5,6 @@ limit. Children are forked by the *launcher*, a `ForkServer` that has never comp
 ends, the launcher and all children end too.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import io
 import os
@@ -23,7 +21,7 @@ from functools import partial
 from importlib import import_module
 from multiprocessing.connection import wait
 from pathlib import Path
-from typing import Any, Final, NoReturn, TypeVar, cast
+from typing import Any, Final, NoReturn, cast
 
 import psutil
 
@@ -37,8 +35,6 @@ from sentinel_market.utils.role_packages import prefer_role_packages, prefers_ro
 from sentinel_market.utils.settings import environment_without_settings
 from sentinel_market.utils.startup import end_startup, speed_up_imports, with_deterministic_settings
 from sentinel_market.utils.text import escape_controls, first_line
-
-T = TypeVar("T")
 
 _MODEL_LIBRARIES: Final = (
     "torch.fx.experimental.symbolic_shapes",  # The first backward pass would import this.
@@ -102,7 +98,7 @@ class ChildProcess:
         try:
             wait([self._socket])
             error_class, result = _receive(self._socket)
-        except (OSError, EOFError):
+        except OSError, EOFError:
             raise ProcessFailedError(_CRASHED) from None
         if error_class is not None:
             # This skips `__init__`, which in some classes takes other arguments than the message.
@@ -123,7 +119,7 @@ class ChildProcess:
                 self._process.wait(_EXIT_SECONDS)
 
 
-def call_all(
+def call_all[T](
     children: Sequence[ChildProcess],
     function: Callable[..., T],
     *args: object,
@@ -164,7 +160,7 @@ def call_all(
     return [results[connection] for connection in sockets]
 
 
-def run_isolated(
+def run_isolated[T](
     function: Callable[..., T],
     *args: object,
     timeout: float,

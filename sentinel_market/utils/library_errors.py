@@ -1,7 +1,5 @@
 """Turns the errors of other libraries into messages for the user."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

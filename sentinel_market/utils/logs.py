@@ -1,7 +1,5 @@
 """Logging for long-running programs: text, or with SENTINEL_LOG_FORMAT=json one JSON object per line."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

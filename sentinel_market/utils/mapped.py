@@ -4,8 +4,6 @@ A file is written once, with ordinary writes, and is mapped only afterwards. So 
 write through a map would kill the process. Nothing may write into a map: that kills the process too.
 """
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os
@@ -15,11 +13,11 @@ from collections.abc import Iterable
 from contextlib import suppress
 from itertools import chain
 from pathlib import Path
-from typing import BinaryIO, Final, TypeAlias
+from typing import BinaryIO, Final
 
 from sentinel_market.utils.files import cache_folder, disk_errors
 
-Blob: TypeAlias = bytes | memoryview
+type Blob = bytes | memoryview
 """The contents of a file: in memory if they are small, and otherwise memory-mapped."""
 
 LARGE_BYTES: Final = 32 << 20

@@ -1,7 +1,5 @@
 """Free host memory under cgroup limits, and tuning of glibc's allocator."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import platform

@@ -1,7 +1,5 @@
 """Names the installed package that keeps this program from running, and the command that cures it."""
 
-from __future__ import annotations
-
 import sys
 import traceback
 from collections.abc import Iterator

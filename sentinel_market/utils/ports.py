@@ -1,7 +1,5 @@
 """Checks whether a program can listen on a TCP port."""
 
-from __future__ import annotations
-
 import socket
 
 from sentinel_market.utils.errors import ConfigError

@@ -5,8 +5,6 @@ C stack and kills the process, instead of raising RecursionError. py_ecc does th
 module imports it first, and restores the limit.
 """
 
-from __future__ import annotations
-
 import sys
 
 _limit = sys.getrecursionlimit()

@@ -3,8 +3,6 @@
 Only processes that run those packages ask for this. In all others, a user's script can import its own verifier.py.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path

@@ -3,8 +3,6 @@
 `Variables` declares, validates and documents them. `load_settings` turns them into the `Settings` of one home.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

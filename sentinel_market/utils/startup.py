@@ -1,7 +1,5 @@
 """Settings that shorten the start and the exit of our own processes. The library never applies them to its caller."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 import sys

@@ -1,7 +1,5 @@
 """Starts, watches and stops programs, such as a chain node or a verifier. They end with this process."""
 
-from __future__ import annotations
-
 import logging
 import os
 import signal
@@ -146,7 +144,7 @@ class Supervisor:
     def _reporting_errors(self) -> Iterator[None]:
         try:
             yield
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             raise FatalError(f"the fork server has stopped. {describe_log(self._log)}") from None
 
 

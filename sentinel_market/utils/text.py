@@ -1,7 +1,5 @@
 """Decodes text files, escapes text for a terminal, and formats durations and sizes."""
 
-from __future__ import annotations
-
 import codecs
 import math
 

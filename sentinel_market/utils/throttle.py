@@ -1,7 +1,5 @@
 """Bandwidth limiting."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

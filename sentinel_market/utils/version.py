@@ -1,7 +1,5 @@
 """The three version numbers. Programs with the same protocol and numerics work together, whatever their own version."""
 
-from __future__ import annotations
-
 from typing import Final
 
 __version__ = "0.30.0"

@@ -8,8 +8,6 @@ sizes and distances are therefore wide, and most lies are left to the cosines, w
 With the detector's multiplier of 4, a `min_iqr` of x on a log scale admits a factor of exp(4 * x).
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

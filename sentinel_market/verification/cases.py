@@ -4,8 +4,6 @@ A judge proves its replay with the *replay key*, which follows from the digest o
 publishes that digest, and the report has only the key's address. A judge that upholds without the proof is *blind*.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass

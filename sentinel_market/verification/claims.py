@@ -4,8 +4,6 @@ The worker signs only the digests from `digest_claim`. A verifier builds the sam
 then replay the step. This is unrelated to claiming a slot on chain.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass
 

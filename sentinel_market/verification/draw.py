@@ -4,8 +4,6 @@ Each pay period keeps one of its updates, by `replaces_kept`. All pay of the per
 So a worker with k false steps among n can expect pay for at most n - k steps.
 """
 
-from __future__ import annotations
-
 import hmac
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The recent metrics of the EMA check, for the plots on the web page. No decision depends on the curves."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence

@@ -3,8 +3,6 @@
 A sentence names an account by its full address, which the terminal shortens and the page turns into a link.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from sentinel_market.protocol.causes import Trigger

@@ -3,8 +3,6 @@
 A qualifying step has its own tensors. A reported step has the inputs of the whole replica, and the worker's messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import torch

@@ -11,8 +11,6 @@ Anybody who has the base model and the worker's compute class can judge the case
 | false-step.safetensors | the inputs of the reported round, and the worker's earlier messages in that round |
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -8,8 +8,6 @@ The reported step runs through all stages of the worker's replica. A report is u
 - The judge's replay yields the replay key whose address is in the report, so the judge agrees with the reporter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ An update without a gradient has no audit key, and is *exempt*. The verifier nam
 without a signature.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ all steps of the period. So a cheat expects the pay for its true steps alone, wh
 Only the job's verifier knows the periods. This module has the periods' rules, without any I/O.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Mapping

@@ -8,8 +8,6 @@
 `verification.ledger` compares the proofs with the audits that a job's verifier owes.
 """
 
-from __future__ import annotations
-
 from typing import cast
 
 from sentinel_market.protocol.market import LeaseId

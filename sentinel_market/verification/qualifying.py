@@ -5,8 +5,6 @@ of a stage compute the same step, so a verifier replays the step once in a job, 
 newcomer that copies another's digests gains nothing but the risk of a slash.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import Final

@@ -7,8 +7,6 @@ The verifier passes the messages of all stages. A judge passes those of the accu
 The replay must run in the workers' compute class (see `engine.compute.classes`), and costs as much as their steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final

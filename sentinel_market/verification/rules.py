@@ -4,8 +4,6 @@
 worker can produce, such as a negative loss.
 """
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 import torch

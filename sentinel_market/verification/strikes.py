@@ -5,8 +5,6 @@ the baselines until honest workers are struck. A detector knows a sender only by
 workers. The strikes are counted here, for each lease.
 """
 
-from __future__ import annotations
-
 import copy
 import io
 import math
@@ -318,7 +316,7 @@ class StrikeCheck:
                 _Strikes(LeaseId(*worker), Outlier(stage, details, None), *counts)
                 for worker, stage, details, *counts in saved_strikes
             ]
-        except (EOFError, RuntimeError, TypeError, ValueError, pickle.UnpicklingError):
+        except EOFError, RuntimeError, TypeError, ValueError, pickle.UnpicklingError:
             raise MalformedError("the saved state of the EMA check has an unknown format") from None
         self._replicas = replicas
         self._strikes = {own.worker.slot: own for own in strikes}

@@ -1,7 +1,5 @@
 """The warning about a cheat's merged steps that no audit has confirmed. `AuditLedger.find_unaudited` finds them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 

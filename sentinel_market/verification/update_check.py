@@ -1,7 +1,5 @@
 """The EMA check of whole updates. A flag sends the update to a replay, and is never a strike."""
 
-from __future__ import annotations
-
 import math
 import secrets
 import sys

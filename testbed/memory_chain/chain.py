@@ -1,7 +1,5 @@
 """The views and the transactions of the chain in memory. A transaction that reverts changes nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace

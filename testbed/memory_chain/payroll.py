@@ -1,7 +1,5 @@
 """The step counts of one job on the chain in memory, as in Payroll.sol. No money moves here."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

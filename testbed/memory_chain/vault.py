@@ -1,7 +1,5 @@
 """The money of the chain in memory, as in contracts/core/StakeVault.sol. Amounts are in base units."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from sentinel_market.utils.errors import TransactionRejectedError

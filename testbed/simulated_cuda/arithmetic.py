@@ -3,8 +3,6 @@
 Any process may import this module, for example to use `tensor_core_matmul`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import Any, Final

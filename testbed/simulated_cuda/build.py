@@ -1,7 +1,5 @@
 """Compile `device.cpp` once for each version of it and of torch."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

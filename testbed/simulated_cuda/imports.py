@@ -1,7 +1,5 @@
 """Add the device when a process imports torch. A process that never does pays nothing."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -5,8 +5,6 @@ card would execute. All this needs the `triton` of `requirements/triton.lock`. `
 the virtual environment's packages, because torch behaves differently once it can import it.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import runpy

@@ -1,7 +1,5 @@
 """The kernels of the simulated device. Each runs the CPU's kernel on views of the device's memory."""
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Iterable, Sequence
 from functools import cached_property, partial

@@ -1,7 +1,5 @@
 """Start processes that see the device, and call functions in them."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 import json
@@ -17,14 +15,12 @@ from dataclasses import asdict
 from functools import cache, wraps
 from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
-from typing import Any, Final, NoReturn, ParamSpec, TypeVar
+from typing import Any, Final, NoReturn
 
 from testbed.simulated_cuda import state
 from testbed.simulated_cuda.build import build_library
 from testbed.simulated_cuda.state import Gpu
 
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 _STARTUP_FOLDER: Final = Path(__file__).with_name("startup")
 _DEFAULT_GPU: Final = Gpu()
 
@@ -39,7 +35,7 @@ def gpu_environment(gpu: Gpu = _DEFAULT_GPU, base: Mapping[str, str] = os.enviro
     }
 
 
-def call_on_gpu(gpu: Gpu, function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+def call_on_gpu[**P, T](gpu: Gpu, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Call a module-level function in a new process that sees this card. Return its result, or raise its exception.
 
     The process has the caller's environment and `classes.apply_settings`. It is forked from a server, so only the
@@ -58,12 +54,12 @@ def call_on_gpu(gpu: Gpu, function: Callable[_P, _T], /, *args: _P.args, **kwarg
     return result  # type: ignore[no-any-return]
 
 
-def on_gpu(gpu: Gpu = _DEFAULT_GPU) -> Callable[[Callable[_P, _T]], Callable[_P, _T]]:
+def on_gpu[**P, T](gpu: Gpu = _DEFAULT_GPU) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Decorate a module-level function, such as a test, so that it runs through `call_on_gpu`."""
 
-    def decorate(function: Callable[_P, _T]) -> Callable[_P, _T]:
+    def decorate(function: Callable[P, T]) -> Callable[P, T]:
         @wraps(function)
-        def call(*args: _P.args, **kwargs: _P.kwargs) -> _T:
+        def call(*args: P.args, **kwargs: P.kwargs) -> T:
             if state.LIBRARY_VARIABLE not in os.environ:
                 return call_on_gpu(gpu, call, *args, **kwargs)
             with state.use_gpu(gpu):

@@ -1,7 +1,5 @@
 """`torch.cuda` for the simulated device: its properties, its memory statistics, and streams."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import deque

@@ -1,7 +1,5 @@
 """Play seeds of the simulation, and print the broken assertions. A single seed also prints its moves and logs."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import sys

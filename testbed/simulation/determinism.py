@@ -1,7 +1,5 @@
 """Replace whatever would keep a seed from replaying exactly and quickly: secrets, threads and child processes."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Callable, Iterator

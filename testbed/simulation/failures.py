@@ -1,7 +1,5 @@
 """The failures of programs and of their downloads."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Sequence

@@ -140,7 +140,7 @@ class VerifierMachine:
         try:
             if not self._run_loop(seconds):
                 self._quiet_at = progress
-        except (RecoverableError, _Killed):
+        except RecoverableError, _Killed:
             self.verifier = None
         self._note_secret()
 

@@ -3,8 +3,6 @@
 The rule is written out here a second time, so that the simulation shares no fault with the verifier's code.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence

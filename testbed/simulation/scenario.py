@@ -1,7 +1,5 @@
 """The jobs, the cheats and the judges of one simulation."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """When a worker lies. A strategy sees only what the chain shows to everybody."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 

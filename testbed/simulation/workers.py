@@ -1,7 +1,5 @@
 """The moves of a job's workers. Honest workers come, train, crash and leave. The coalition makes any legal move."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import suppress
 from typing import Final

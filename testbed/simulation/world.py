@@ -1,7 +1,5 @@
 """The loop of the simulation. Start at `simulate`."""
 
-from __future__ import annotations
-
 import logging
 import random
 import tempfile

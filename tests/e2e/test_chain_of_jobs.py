@@ -1,7 +1,5 @@
 """Jobs on a network that start from the adapter of an earlier job, or of `peft`."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Iterator

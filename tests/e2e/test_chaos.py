@@ -6,8 +6,6 @@ The seed fixes each job's disturbances, but not the timing of the programs. The 
 and a folder that has the terminal of each program. It needs root, and is skipped with a warning without it.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -1,7 +1,5 @@
 """The demo with the tiny model. All else is real: a chain, a coordinator, and six parties as processes."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

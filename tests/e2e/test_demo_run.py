@@ -1,7 +1,5 @@
 """`make demo-run`: a whole open run with the real commands. The demo checks its own claims."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

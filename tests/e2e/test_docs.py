@@ -4,8 +4,6 @@ The commands keep their model names: a private cache of the hub holds a tiny mod
 small, so a job has few steps. `make test-docs` runs all pages, and `make test` only the README.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

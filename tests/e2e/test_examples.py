@@ -1,7 +1,5 @@
 """Every example runs as written, on a tiny model. `make test-docs` runs these tests."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

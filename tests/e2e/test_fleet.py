@@ -1,7 +1,5 @@
 """A real worker that has only its hot key, and whose machine vanishes."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Callable

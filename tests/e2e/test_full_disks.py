@@ -1,7 +1,5 @@
 """A mixed swarm of four replicas whose verifier is killed in a merge, and whose disks run full."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Honest workers of a live swarm get all their pay, although a worker, the verifier and the submitter walk away."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections import Counter

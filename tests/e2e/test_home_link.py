@@ -1,7 +1,5 @@
 """A live swarm finishes over links that break, and transfers almost nothing twice."""
 
-from __future__ import annotations
-
 import warnings
 from pathlib import Path
 

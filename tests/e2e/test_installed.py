@@ -3,8 +3,6 @@
 `make test-wheel` runs this file. It downloads all dependencies and the chain's tools.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -6,8 +6,6 @@ CI kills each role once, in `test_demo.py` and `tests/integration/distributed/te
 `test_chaos.py` has more kinds of faults, but neither a cheat nor replicas.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections import Counter

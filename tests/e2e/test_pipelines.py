@@ -1,7 +1,5 @@
 """Replicas of pipelines take local steps, with real workers, verifier, coordinator and contracts."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Live jobs in the portable class, whose workers are on a simulated GPU and on a CPU, with a CPU verifier and judge."""
 
-from __future__ import annotations
-
 import time
 from contextlib import ExitStack
 from pathlib import Path

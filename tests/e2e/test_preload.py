@@ -1,7 +1,5 @@
 """The lab's programs are forks of a server that has loaded torch."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

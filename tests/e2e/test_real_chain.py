@@ -1,7 +1,5 @@
 """A shared network on a chain that it does not own: a separate Anvil, of which it may use only the standard methods."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

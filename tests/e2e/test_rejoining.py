@@ -1,7 +1,5 @@
 """Workers that sleep, or are slow for a while, come back to a live swarm by themselves."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

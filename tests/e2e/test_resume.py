@@ -1,7 +1,5 @@
 """Local runs whose processes are killed, and of which only the output folder survives."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

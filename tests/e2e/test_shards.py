@@ -1,7 +1,5 @@
 """A pipeline of real programs, each with a store of its own, behind a stand-in hub."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

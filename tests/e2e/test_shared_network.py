@@ -1,7 +1,5 @@
 """`sentinel network up --share` as an operator runs it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import closing

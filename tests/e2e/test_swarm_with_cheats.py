@@ -1,7 +1,5 @@
 """A small version of the paper's experiment, with the real workers, verifier, judge, coordinator and contracts."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from contextlib import closing

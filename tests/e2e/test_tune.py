@@ -1,7 +1,5 @@
 """`sentinel tune` and `sentinel job`, in one process and with real workers and verifiers."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """The tutorial "Catch a cheat" runs as it is written, and its reader sees what it promises."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

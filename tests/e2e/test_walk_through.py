@@ -1,7 +1,5 @@
 """A job on a shared network with one command for each role. A cheat takes the slot before the honest worker."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """A submitter withdraws its model from the Hub: to jam the judges with decoy cases, or to keep its workers' pay."""
 
-from __future__ import annotations
-
 import secrets
 import shutil
 import time

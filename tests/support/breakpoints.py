@@ -4,8 +4,6 @@ The program stops at a breakpoint if the control folder has a file of that name.
 goes on once that is deleted. The verifier streams its layers.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Reads the whole training state of a result, of which the product needs only the weights."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

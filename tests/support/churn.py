@@ -3,8 +3,6 @@
 The real programs train a tiny model with local steps. In every third round, another worker meets the next of `FAULTS`.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from collections import Counter

@@ -1,7 +1,5 @@
 """Runs `sentinel` in this process or in the background, as a person with one home would."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

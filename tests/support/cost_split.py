@@ -3,8 +3,6 @@
 Nothing is trained: the records are scripted, at odd prices.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

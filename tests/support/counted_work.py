@@ -1,7 +1,5 @@
 """Counts the bytes that preparing a corpus reads, and the characters that it tokenizes."""
 
-from __future__ import annotations
-
 import io
 import signal
 from collections.abc import Iterator

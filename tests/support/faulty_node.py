@@ -1,7 +1,5 @@
 """An HTTP server that stands in front of a real node, or of none, and injects faults into its JSON-RPC answers."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress

@@ -4,8 +4,6 @@ The functions replace those of `node.process.rank` in the program. They misbehav
 `RANDOM_SEED`, and otherwise call the child's own, unpatched function.
 """
 
-from __future__ import annotations
-
 import ctypes
 import random
 import sys

@@ -1,7 +1,5 @@
 """Tokenizer files with which `AutoTokenizer` reads a private file of this machine, or runs a stranger's code."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

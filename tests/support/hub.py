@@ -1,7 +1,5 @@
 """A stand-in for the Hugging Face hub, which serves one folder on this machine. Point `HF_ENDPOINT` to its URL."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import threading

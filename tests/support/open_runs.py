@@ -1,7 +1,5 @@
 """Pools on a real chain, without any training."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tokenizers as users train them for a new model."""
 
-from __future__ import annotations
-
 from functools import cache
 from pathlib import Path
 from typing import Any

@@ -10,8 +10,6 @@ that runs until Ctrl-C stays in the background once it has printed its sign of l
     <!-- wait for: WORDS -->   The command in the background that has these words ends by itself.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

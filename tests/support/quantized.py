@@ -1,7 +1,5 @@
 """Tiny models in 4 bits, as `transformers`, `bitsandbytes` and gpt-oss have them."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

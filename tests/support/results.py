@@ -1,7 +1,5 @@
 """Comparisons of result folders."""
 
-from __future__ import annotations
-
 from sentinel_market.train.output.record import RunRecord
 
 

@@ -4,8 +4,6 @@ The model is saved in shards behind a stand-in hub, and each party has a store o
 treat the submitter as a stranger. Every step of every stage is audited.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """`sentinel network up --share 127.0.0.1` as a process."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """A whole step of a tiny job on any device, built as a job's process builds it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Any
 from unittest.mock import patch

@@ -3,8 +3,6 @@
 A benchmark's own program does the same with `rank.admit_job = admit_streamed`, before it opens a job.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Follow docs/catch-a-cheat.md as its reader does. Its test and `make pictures` both use this."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

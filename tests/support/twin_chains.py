@@ -1,7 +1,5 @@
 """The contracts and the chain in memory side by side. Each move goes to both, and they must agree on its outcome."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Parameters that move the further variants of a test from `make test-all` to `make soak`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

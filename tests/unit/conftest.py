@@ -1,7 +1,5 @@
 """Fixtures for the tests of the training and verification libraries."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import cache, partial
 from pathlib import Path

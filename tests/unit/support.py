@@ -1,7 +1,5 @@
 """Packed chats and small settings, for the tests of training and verification."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any
 

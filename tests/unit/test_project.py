@@ -1,7 +1,5 @@
 """The project itself: what is tracked, what is pinned, what the build promises."""
 
-from __future__ import annotations
-
 import importlib.util
 import re
 import stat

@@ -3,8 +3,6 @@
 If a test of an archive fails, change the code, and never the archive: users have such files.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

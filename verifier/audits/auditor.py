@@ -11,8 +11,6 @@ A replica that strikes have stopped is always replayed (`add_strike_out`), and a
 Whatever goes wrong here, the pay only stays held.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections import Counter

@@ -5,8 +5,6 @@ most steps are left out in three rounds in a row, and the most harmful update of
 is at fault.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

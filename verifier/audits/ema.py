@@ -1,7 +1,5 @@
 """The EMA checks of a job, which outlive the job's rounds and the verifier's process."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Sequence
 

@@ -5,8 +5,6 @@ has raised the loss most, and one of the updates that the EMA check found unusua
 work, unless the flag's replay has begun. The flag of a struck replica never lapses, and is a `period_store.StrikeOut`.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Collection, Mapping, Sequence
 

@@ -5,8 +5,6 @@ settlement. The period is deleted once the chain has that number. Outcomes are n
 replays of the closed periods. The secret and the kept updates stay the same, so no restart gives a cheat a second draw.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -97,7 +95,7 @@ class PeriodStore:
         self._checked_block = -1  # The closed periods were last compared with the chain at this block.
         try:
             self._saved = _PeriodsFile.from_bytes(self._file.read_bytes())
-        except (FileNotFoundError, MalformedError):
+        except FileNotFoundError, MalformedError:
             self.delete()  # Then `read_rounds` saves the new file before the next record.
             job = session.snapshot.job
             if job.payroll.steps.held:

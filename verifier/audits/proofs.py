@@ -4,8 +4,6 @@ The outbox sends in order, so a proof reaches the coordinator before the record 
 proof. A proof cannot be made again without the round's weights, so each proof stays on the disk until the job ends.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Final

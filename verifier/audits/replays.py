@@ -4,8 +4,6 @@ The verifier's loop reads the claims from the disk. `replay_local_steps` then ru
 downloads, checks and records go on meanwhile.
 """
 
-from __future__ import annotations
-
 import secrets
 import threading
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Audit a replica's local steps. `sentinel_market.verification.replay` has the replay and its rule of blame."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial

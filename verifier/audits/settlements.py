@@ -1,7 +1,5 @@
 """Send a job's settlements to the chain."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from typing import Final

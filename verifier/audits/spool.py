@@ -4,8 +4,6 @@ An update is decoded only for its check and for the merge. Large blobs are memor
 with the number of replicas.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from contextlib import suppress

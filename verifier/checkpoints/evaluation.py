@@ -4,8 +4,6 @@
 whenever there is no step to check.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field

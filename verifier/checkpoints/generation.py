@@ -5,8 +5,6 @@ and never a GPU. One background thread serves all jobs, and starts a child proce
 parses the organizer's tokenizer, without `transformers` and without a chat template (see decision 0206).
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import threading

@@ -10,8 +10,6 @@ A round's message carries the small manifest of the round's checkpoint, and the 
 - when the coordinator lacks something that `node.job.catch_up` needs, and before the verifier leaves an idle job.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Collection, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Measure the weights at a job's start, against which `engine.steps.row_check` compares each merge."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from sentinel_market.engine.config.training import training_config

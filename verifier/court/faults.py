@@ -1,7 +1,5 @@
 """What the verifier holds against a worker: a suspicion, a refused step, or a failed audit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@ one reporter's slow or bogus cases hold up no other reporter. The next replay st
 chain, because a job can have dozens of cases at once, and each case expires at `Lease.slashable_until`.
 """
 
-from __future__ import annotations
-
 import logging
 import shutil
 import threading

@@ -5,8 +5,6 @@ machine fails the qualifying step, and is only dropped. A later false step is a 
 include the qualifying step as evidence. `verifier.rounds.newcomers` checks the step, and this module stores the step.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Iterable
 from contextlib import suppress

@@ -5,8 +5,6 @@ its replay. The round's message later explains the worker's drop with the findin
 evidence and a signed report are published at once, for `verifier.court.judging`.
 """
 
-from __future__ import annotations
-
 import logging
 
 from sentinel_market.node.job.session import JobSession

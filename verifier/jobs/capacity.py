@@ -1,7 +1,5 @@
 """A verifier's job scheduler, as pure functions."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ next record. The loop sends that record, lets the auditor settle the held pay, e
 and recovers from errors.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The admission check for a pool's job. The organizer spends other people's money, and so may not change the run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from sentinel_market.node.participant import Participant

@@ -10,8 +10,6 @@
 | suspended | the job waits for that shard without workers | a request to the coordinator in each poll |
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections import Counter
@@ -374,7 +372,7 @@ class JobTable:
                 self._set_status(entry, "accepted")
             # The next poll of the chain shows the task's effect.
             pause = 0.0 if task == "inspect" else self._participant.idle_seconds
-        except (ProtocolMismatchError, DeviceError):
+        except ProtocolMismatchError, DeviceError:
             raise
         except (RecoverableError, TransactionRejectedError, JobUnavailableError) as error:
             # A file that is still being uploaded is asked for again soon, because that costs little.

@@ -3,8 +3,6 @@
 A round calls `decide_round_end` whenever all available steps are checked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final

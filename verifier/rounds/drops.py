@@ -23,8 +23,6 @@ A silent worker is dropped in four stages:
 A pipeline with counted steps skips the third stage, and is stopped. The record waits for the other stages' updates.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Sequence
 from dataclasses import dataclass
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Merge the updates of a round, and save the checkpoint after the outer step."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from sentinel_market.engine.config.training import training_config

@@ -4,8 +4,6 @@ A worker gets on the roster only after that step has equalled the verifier's rep
 downloads or audit. In a mixed job, the step also fixes the class of the lease.
 """
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass
 

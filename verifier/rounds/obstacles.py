@@ -3,8 +3,6 @@
 A worker's status can name an obstacle, but the worker is excused only if the verifier meets an obstacle too.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 

@@ -6,8 +6,6 @@ stage has done wrong, and `verifier.rounds.drops` decides who is dropped for tha
 worker slashed.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Send a job's round records to the chain, as the verifier's own transactions."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from sentinel_market.node.job.feed import Feed

@@ -8,8 +8,6 @@ A `RoundEnd` is a record that still lacks its checkpoint. `plan.parent` is the d
 identifies the round.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor

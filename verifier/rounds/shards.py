@@ -8,8 +8,6 @@ The submitter uploads the shards during training. A malformed shard ends the job
 4. `verifier.jobs.table` resumes the job when the shard arrives. The contract closes a job that has no worker for a day.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final

@@ -1,7 +1,5 @@
 """What a verifier keeps from one round of a job to the next."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from sentinel_market.protocol.market import LeaseId

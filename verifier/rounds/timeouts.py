@@ -6,8 +6,6 @@ An overdue worker loses its slot, and its deposit if it has no pay yet. So time 
 The *contact period* (`contact_seconds`) is how long the network lets an awaited worker go without a sign of life.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Hashable, Iterable

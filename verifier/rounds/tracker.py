@@ -5,8 +5,6 @@ one update for the steps that count. A stage without an update does not hold up 
 A replica of one stage has no step to agree on, so its update states its own number of steps.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 from concurrent.futures import Executor, Future
@@ -30,7 +28,7 @@ from sentinel_market.node.job.session import JobSession
 from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import NO_UPDATE, LeaseId
-from sentinel_market.protocol.messages import DivergedMessage, M, Reason, Signed, UpdateMessage, to_micronats
+from sentinel_market.protocol.messages import DivergedMessage, Message, Reason, Signed, UpdateMessage, to_micronats
 from sentinel_market.protocol.rounds import ReplicaPlan, ReplicaResult
 from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError
 from sentinel_market.utils.mapped import Blob
@@ -369,7 +367,7 @@ class ReplicaTracker:
         """Return the stages whose updates are awaited."""
         return [stage for stage in self.undelivered if stage not in self.refusals and stage not in self._given_up]
 
-    def _find_message(self, kind: type[M], stage: int) -> Signed[M] | None:
+    def _find_message[M: Message](self, kind: type[M], stage: int) -> Signed[M] | None:
         plan = self.plan
         feed = self._session.feed
         return feed.find_step_message(kind, self.leases[stage], plan.run, replica=plan.replica, cursor=plan.cursor)

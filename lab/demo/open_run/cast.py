@@ -1,7 +1,5 @@
 """The people of the open run, and its job."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final, Literal
 

@@ -1,7 +1,5 @@
 """What happens to a volunteer after its first recorded update. Events follow from the chain, not from a clock."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable, Generator, Iterator
 from typing import Final
@@ -14,7 +12,7 @@ from sentinel_market.submitter.following.history import JobHistory
 _STEPS_UNTIL_LEAVING: Final = 300
 
 
-def play_fate(volunteer: Volunteer, people: People, history: JobHistory) -> Generator[str | None, None, None]:
+def play_fate(volunteer: Volunteer, people: People, history: JobHistory) -> Generator[str | None]:
     """Yield a sentence for each event, or None while the next event needs a newer state of `history`."""
     name = volunteer.name
 

@@ -3,8 +3,6 @@
 SIGUSR1 makes the volunteer slow down or cheat, if that is its fate. SIGUSR2 gives it back its speed.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 import time

@@ -1,7 +1,5 @@
 """Where a pool's pledges are after its run, as the chain shows it. Amounts are in base units."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

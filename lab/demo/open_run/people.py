@@ -1,12 +1,10 @@
 """Runs the commands of people who know nothing but a network's join line. Each has a home of its own."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import psutil
 
@@ -21,7 +19,6 @@ from testbed.network import LabNetwork
 POLL_SECONDS: Final = 1.0
 NUM_PEERS: Final = len(VOLUNTEERS)
 _PATIENCE_SECONDS: Final = 600
-_T = TypeVar("_T")
 
 
 class People:
@@ -107,7 +104,7 @@ class People:
         """Raise FatalError if a command has failed, unless it is a cheat's."""
         self.network.require_alive(except_for=self.cheats)
 
-    def wait_for(self, find: Callable[[], _T | None], what: str) -> _T:
+    def wait_for[T](self, find: Callable[[], T | None], what: str) -> T:
         """Return the first true result of `find`. Raises FatalError if a command fails, or after ten minutes."""
         deadline = time.monotonic() + _PATIENCE_SECONDS
         while not (found := find()):

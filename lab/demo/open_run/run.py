@@ -1,7 +1,5 @@
 """The open run from start to end. Every person runs the real commands, and the demo watches the chain."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The open run's summary.json, and the checks that decide whether the demo has succeeded."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from pydantic import BaseModel

@@ -1,7 +1,5 @@
 """The local runs with which the pipelines are compared. They read as many tokens, and have the same recipe."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Draw the real run: its validation loss beside those of its baselines, and who trained when."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

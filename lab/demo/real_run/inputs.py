@@ -1,7 +1,5 @@
 """The text of the real run, its untrained model and its recipe."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re
@@ -61,7 +59,7 @@ def fetch_novels() -> list[str]:
             subprocess.run(["apt-get", "download", _PACKAGE], cwd=folder, check=True, capture_output=True)
             subprocess.run(["dpkg-deb", "--extract", *folder.glob("*.deb"), folder], check=True, capture_output=True)
             database = (folder / _DATABASE).read_bytes()
-        except (OSError, subprocess.CalledProcessError):
+        except OSError, subprocess.CalledProcessError:
             raise UserError(f"apt-get cannot download {_PACKAGE}; run `apt-get update`, or {_OTHER_TEXT}") from None
     if hashlib.sha256(database).hexdigest() != _DATABASE_SHA256:
         raise UserError(f"the novels in {_PACKAGE} are not those of Debian's version 1.0.0-1; {_OTHER_TEXT}")

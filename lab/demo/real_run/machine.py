@@ -3,8 +3,6 @@
 After SIGUSR1, the worker negates its activations from its next round on.
 """
 
-from __future__ import annotations
-
 import signal
 from functools import partial
 from unittest import mock

@@ -1,7 +1,5 @@
 """Report a finished run from its folder. This needs no network, and repeats only the steps whose files are missing."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Mapping
@@ -49,7 +47,7 @@ def read_finished(folder: Path) -> FinalSummary:
     """Return a run's raw results. Raises UserError unless its job has finished."""
     try:
         return FinalSummary.model_validate_json((folder / SUMMARY_FILE).read_bytes())
-    except (OSError, ValidationError):
+    except OSError, ValidationError:
         raise UserError(f"{folder} has no finished run; name a folder that `make real-run` has completed") from None
 
 

@@ -1,7 +1,5 @@
 """The real run from start to end. Every person runs the real commands, and events follow the recorded steps."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The real run's raw results, and the checks that decide whether it has succeeded."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """The compute classes in which a machine can work on a network. `sentinel join` shows them before it stakes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

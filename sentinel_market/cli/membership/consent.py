@@ -3,8 +3,6 @@
 Consent is saved as one JSON file per identity, so that the same command can restart without asking again.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 
@@ -64,7 +62,7 @@ def read_consents(settings: Settings) -> list[Consent]:
     for path in sorted(settings.roles_dir.glob("*.json")):
         try:
             consents.append(_CONSENT_ADAPTER.validate_json(path.read_bytes()))
-        except (ValidationError, ConfigError):
+        except ValidationError, ConfigError:
             continue
     return consents
 

@@ -1,7 +1,5 @@
 """The run state of this machine's workers and verifiers, for `sentinel status` and `sentinel pause`."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -91,7 +89,7 @@ def wait_until_idle(settings: Settings, name: str) -> None:
 def _read_options(settings: Settings, name: str) -> RoleOptions | None:
     try:
         return _OPTIONS_JSON.validate_json(_options_path(settings, name).read_bytes())
-    except (OSError, ValidationError, ConfigError):
+    except OSError, ValidationError, ConfigError:
         return None
 
 

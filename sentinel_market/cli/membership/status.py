@@ -1,7 +1,5 @@
 """Read the money and the jobs of accounts from the chain, for `sentinel status`. This sends no transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

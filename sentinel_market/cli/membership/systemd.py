@@ -3,8 +3,6 @@
 A member's unit calls `sentinel run`, which is non-interactive and adds no stake.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Mapping, Sequence

@@ -5,15 +5,13 @@ parameter before it runs any dependency, and without a deadline. So a route take
 itself once its dependencies have authorized the sender.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
 import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 from fastapi import Depends, HTTPException, Request, Response
 from pydantic import BaseModel, ValidationError
@@ -24,8 +22,6 @@ from sentinel_market.coordinator.services.jobs import JobAccess
 from sentinel_market.coordinator.storage.relay import RelayUnavailableError
 from sentinel_market.network.transport.api import MIN_BYTES_PER_SECOND
 from sentinel_market.protocol.relay import TensorKey
-
-Model = TypeVar("Model", bound=BaseModel)
 
 _READ_BYTES: Final = 1 << 20
 _RANGE: Final = re.compile(r"bytes=([0-9]{1,18})-([0-9]{0,18})")
@@ -71,7 +67,7 @@ class RequestBody:
         self.require_at_most(max_bytes)
         return b"".join([chunk async for chunk in self.stream()])
 
-    async def parse(self, model: type[Model], max_bytes: int) -> Model:
+    async def parse[Model: BaseModel](self, model: type[Model], max_bytes: int) -> Model:
         """Return the JSON body as an instance of `model`."""
         try:
             return model.model_validate_json(await self.read(max_bytes))

@@ -7,8 +7,6 @@ The limit is on time, and not on requests: anybody can invent addresses and job 
 the chain, and a limit for each IP address would not bound their sum.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

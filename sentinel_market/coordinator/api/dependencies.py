@@ -4,8 +4,6 @@ Every dependency is a coroutine, because FastAPI would send a plain function to 
 dependency still costs CPU time, so the authorization dependencies call the getters directly.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Annotated, Final
 

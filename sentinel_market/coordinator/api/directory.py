@@ -4,8 +4,6 @@ Anybody may read the listings and the open jobs. Only a worker with stake or an 
 or run a speed test.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, HTTPException, Path, Query, Response

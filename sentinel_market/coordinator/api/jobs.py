@@ -4,8 +4,6 @@ Anybody may read the job file. `services/authorization.py` decides who may use t
 `services/delivery.py` decides which blobs a party may download, and `services/relay.py` who may use a tensor.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Collection

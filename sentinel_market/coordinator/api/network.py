@@ -1,7 +1,5 @@
 """The public routes that belong to no job: the JSON-RPC relay, manifest, faucet, health, metrics and wheel."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

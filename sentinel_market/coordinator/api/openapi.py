@@ -1,7 +1,5 @@
 """Build the OpenAPI schema, with the error responses and request bodies of the routes."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from fastapi import APIRouter

@@ -4,8 +4,6 @@ The party that first uploads a blob is *charged*: its size counts against that p
 the same bytes are recorded, but not charged.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Final

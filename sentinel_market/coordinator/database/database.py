@@ -1,7 +1,5 @@
 """Open the coordinator's database, and group its SQL queries into repositories."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from sentinel_market.coordinator.database.blobs import BlobRepository

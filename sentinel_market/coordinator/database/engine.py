@@ -3,8 +3,6 @@
 SQLite serves one coordinator, through one connection behind a lock. PostgreSQL can serve several coordinators.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager

@@ -4,8 +4,6 @@ A job gets its row, with the id of its feed, on the first request of one of its 
 the chain.
 """
 
-from __future__ import annotations
-
 import secrets
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ A listing expires unless its machine renews it, so the live ones show who is onl
 so that the web page can still show the machine and its name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

@@ -4,8 +4,6 @@ A worker's update *expires* when a record has ended its round. `services/retenti
 deletes the blob. A checkpoint is released when the coordinator has a later checkpoint.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The NOTIFY payloads with which coordinators on a shared database announce their writes, to save a query."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 
 from pydantic import Field, TypeAdapter

@@ -1,7 +1,5 @@
 """SQL queries for the parts of unfinished uploads. Each part is charged to its sender, until the parts are joined."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass

@@ -4,8 +4,6 @@ Several coordinators may share such a database. With LISTEN and NOTIFY, they tel
 status, so that all of them can answer their readers from memory.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 from typing import Final
@@ -49,7 +47,7 @@ def create_postgres_engine(address: str) -> Engine:
 def _parse_url(address: str) -> URL | None:
     try:
         url = make_url(address)
-    except (ArgumentError, ValueError):
+    except ArgumentError, ValueError:
         return None
     # With a second @, a part of the password would count as the host, and errors would show it.
     return url if url.drivername in ("postgresql", "postgres") and address.count("@") <= 1 else None

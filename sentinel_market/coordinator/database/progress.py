@@ -4,8 +4,6 @@ The web page shows the results, and `services/retention.py` uses the evaluations
 The messages of an earlier protocol version can have further fields, which are ignored.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """SQL queries on the statuses of a job's workers and its verifier. `services/statuses.py` calls them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

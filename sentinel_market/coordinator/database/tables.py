@@ -4,8 +4,6 @@
 digits, and addresses are checksummed.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from sqlalchemy import BigInteger, Boolean, Column, Double, Index, LargeBinary, MetaData, String, Table, Text

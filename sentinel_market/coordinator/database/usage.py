@@ -7,8 +7,6 @@ Every transaction that changes a job's messages or usage first locks the row of 
 committed in order and without gaps, and no two requests get the same free space, even on different coordinators.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from sqlalchemy import Connection, bindparam, func, insert, select, update

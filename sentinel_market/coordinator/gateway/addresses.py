@@ -3,8 +3,6 @@
 `connections.py` and `middleware.py` apply their limits to this address.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from dataclasses import dataclass
 from functools import lru_cache

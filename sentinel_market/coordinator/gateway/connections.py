@@ -5,8 +5,6 @@ uvicorn has no such limits, and it would learn of a connection only after the TL
 parses HTTP with uvicorn's h11 code. In h11, `their_state` is the client's state, and `our_state` is the server's.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
@@ -223,7 +221,7 @@ class Listener:
                 await _wait_until_readable(self._listening)
                 try:
                     accepted, peer = self._listening.accept()
-                except (BlockingIOError, ConnectionError):
+                except BlockingIOError, ConnectionError:
                     continue
                 except OSError:  # The process has no file descriptor left.
                     await asyncio.sleep(0.1)

@@ -7,8 +7,6 @@ Requests are not signed, so a stranger can use up another account's daily payout
 funds, its keys still get gas when they need it, and its owner's request succeeds while the funds are there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -5,8 +5,6 @@ request that is refused or large. A request of a job's party costs only 0.2 agai
 against the limit of its account. `shares.py` raises the limits of an address for each staked account behind it.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from dataclasses import dataclass

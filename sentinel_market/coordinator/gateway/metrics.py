@@ -1,7 +1,5 @@
 """The coordinator's Prometheus metrics. Labels have low cardinality, and identify only admitted verifiers."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

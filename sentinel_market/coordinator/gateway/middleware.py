@@ -4,8 +4,6 @@ Each request costs 1 against the rate limit of its address. After the response, 
 charged as well, unless the sender was authorized as a party of a job. `gateway.py` holds the rate limiters.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """A token-bucket rate limiter whose memory is bounded."""
 
-from __future__ import annotations
-
 from array import array
 from typing import Final
 

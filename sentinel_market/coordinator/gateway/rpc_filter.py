@@ -5,8 +5,6 @@ of its parameters must be in `_PARAMETER_SCHEMAS`. Calls and transactions must g
 pools, or be plain transfers. Gas and log ranges are limited.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Any, Final, Literal
 
@@ -133,7 +131,7 @@ def _require_allowed_transaction(raw: bytes, contracts: Mapping[str, str]) -> No
         fields = rlp.decode_lazy(payload)  # This does not descend into lists, which a stranger can nest deeply.
         # EIP-1559 orders the fields: chain id, nonce, priority fee, max fee, gas, to, value, data.
         gas, target, data = fields[4], fields[5], fields[7]
-    except (rlp.RLPException, IndexError):
+    except rlp.RLPException, IndexError:
         gas = target = data = None
     is_eip1559 = transaction_type == b"\x02"
     if not (is_eip1559 and isinstance(gas, bytes) and isinstance(target, bytes) and isinstance(data, bytes)):

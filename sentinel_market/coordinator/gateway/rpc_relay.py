@@ -4,8 +4,6 @@
 threads, so a slow node never delays the transfer of a job's files and messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import weakref

@@ -4,8 +4,6 @@ The accounts raise their address's limits, and have no separate ones, because a 
 first request, and a request for the JSON-RPC relay never has one.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from typing import Final
 

@@ -4,8 +4,6 @@ The vault's `Credited` does not say what a payment is for. A worker's pay has a 
 the rewards of a slash follow their logs. All other credits are the fees of the verifier and of the coordinator.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Follow the chain, and keep the event index at its head. `app.py` runs `Indexer.run` in the background."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """Query the event index for the web page and the API, without reading the chain."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache

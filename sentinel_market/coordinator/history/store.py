@@ -4,8 +4,6 @@ Each write names the head on which it builds, and does nothing if the head moved
 the same blocks, exactly one of them writes, and none needs a lock while it waits for the chain.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, fields

@@ -4,8 +4,6 @@
 so that visitors cannot slow down the reads that running jobs need.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterable, Sequence

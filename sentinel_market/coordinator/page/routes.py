@@ -4,8 +4,6 @@ The browser loads the files in `static`, and then polls the `/api` routes. Each 
 such as a job or an account. `reader.py` builds the views, and `api/cache.py` caches them.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Final

@@ -4,8 +4,6 @@ Opening a pool costs only gas, so the newest pools may all be spam. The page the
 pledged money. To bound its cost, a refresh reads only the listed pools, and the next few in a cycle through all pools.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace

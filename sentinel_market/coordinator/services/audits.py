@@ -7,8 +7,6 @@ its results, so visitors cause no counting.
 The counts are only in memory, so a restart or a reorganization just counts again, and coordinators need no leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

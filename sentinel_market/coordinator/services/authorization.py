@@ -8,11 +8,9 @@ Each check runs first on cached chain state (`max_age=None`). Before it refuses,
 (`max_age=FRESH`), because a claim, an admission or a hot key may be newer than the cache.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
-from typing import Final, TypeVar
+from typing import Final
 
 from fastapi import HTTPException
 
@@ -34,8 +32,6 @@ from sentinel_market.protocol.messages import (
     WorkerMessage,
 )
 from sentinel_market.protocol.status import Status
-
-T = TypeVar("T")
 
 MEMBERS: Final = frozenset({Role.SUBMITTER, Role.VERIFIER, Role.WORKER})
 MEMBERS_AND_JUDGES: Final = MEMBERS | {Role.JUDGE}
@@ -155,7 +151,7 @@ class Authorizer:
                 return True
         return False
 
-    async def _require(
+    async def _require[T](
         self, job: Job, check: Callable[[Job, float | None], Awaitable[T | None]], refusal: str
     ) -> tuple[Job, T]:
         """Run a check on cached chain state, and again on fresh state before refusing."""

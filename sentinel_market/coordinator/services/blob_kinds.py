@@ -3,8 +3,6 @@
 A party can mislabel a blob, so `retention.py` and `delivery.py` look at a blob before they delete or deliver it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterable
@@ -51,7 +49,7 @@ def _read_tensor_names(prefix: bytes) -> set[str]:
     header_size = int.from_bytes(prefix[:8], "little")
     try:
         tensors_by_name = json.loads(prefix[8 : 8 + header_size])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return set()
     return set(tensors_by_name) - {"__metadata__"} if isinstance(tensors_by_name, dict) else set()
 

@@ -3,15 +3,13 @@
 A blob becomes readable only after its digest is verified and its size is charged to the uploader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import BinaryIO, Final, TypeVar, TypeVarTuple
+from typing import BinaryIO, Final
 
 from blake3 import blake3
 from fastapi import HTTPException
@@ -21,9 +19,6 @@ from sentinel_market.coordinator.services.jobs import JobAccess, JobService
 from sentinel_market.coordinator.settings import CoordinatorSettings
 from sentinel_market.coordinator.storage.blob_store import STORE_THREADS, BlobStore
 from sentinel_market.protocol.costs.storage import MIN_BLOB_BYTES
-
-T = TypeVar("T")
-Arguments = TypeVarTuple("Arguments")
 
 _WRITE_BYTES: Final = 1 << 20
 """An upload is buffered in memory, and written to the store whenever the buffer reaches this size."""
@@ -48,7 +43,7 @@ class BlobService:
         self._settings = settings
         self._threads = ThreadPoolExecutor(STORE_THREADS, thread_name_prefix="blobs")
 
-    async def run_in_thread(self, function: Callable[[*Arguments], T], *args: *Arguments) -> T:
+    async def run_in_thread[T, *Arguments](self, function: Callable[[*Arguments], T], *args: *Arguments) -> T:
         """Run a blocking call in the store's own thread pool, so that slow storage cannot delay messages."""
         return await asyncio.get_running_loop().run_in_executor(self._threads, function, *args)
 

@@ -4,8 +4,6 @@ A value is read only when a request needs it, and then about once a block. The b
 chain's node fails or is slow, an older value is used for some minutes, unless the caller asks for `FRESH` state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -13,7 +11,7 @@ import time
 from collections.abc import Callable, Hashable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from cachetools import LRUCache
 
@@ -25,7 +23,6 @@ from sentinel_market.protocol.pool import Pool
 from sentinel_market.utils.errors import ChainUnavailableError
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 FRESH: Final = 0.0
 """As `max_age`, this asks for a read that begins after the call."""
@@ -171,7 +168,7 @@ class ChainCache:
             None,
         )
 
-    async def _read_cached(
+    async def _read_cached[T](
         self, key: Hashable, read: Callable[[], T], max_age: float | None, *, partition: _CachePartition | None = None
     ) -> T:
         """Return a value that is at most `max_age` old. If the chain fails or is slow, fall back to a stale one."""

@@ -8,8 +8,6 @@ An unaccepted job has paid nothing, so the copy waits for the acceptance. Until 
 download the checkpoint from the earlier job's storage, which lets the verifier check it before it accepts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import replace

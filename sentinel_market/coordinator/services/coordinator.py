@@ -1,7 +1,5 @@
 """Build the services of one coordinator from its settings. The HTTP routes reach them through `Coordinator`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

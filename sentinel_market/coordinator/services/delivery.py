@@ -11,8 +11,6 @@ All else is refused. The feed shows the digests of unpaid blobs, so knowing a di
 as paid only if a chain of digests leads to it from a record, and `feeds.py` lets a worker name only its own uploads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable

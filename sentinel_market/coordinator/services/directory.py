@@ -4,8 +4,6 @@ A worker needs the minimum stake to publish a listing, and a verifier's listing 
 *open job* is accepted, has its job file, is not closed, and has a vacant slot.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

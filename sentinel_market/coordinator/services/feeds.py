@@ -6,8 +6,6 @@ comes. The blobs that a message names must be uploaded first, and a worker must 
 A new message wakes only the readers of its topic, and they are answered from memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from collections import defaultdict

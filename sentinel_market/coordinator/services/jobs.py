@@ -6,8 +6,6 @@ Its job comes from a cache, and clients give up after some refusals. So the rout
 `JobService.confirm_refusal`, and no refusal rests on a state of the job that the chain has left behind.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -5,8 +5,6 @@ receiver's lease and the job's verifier may get it. A run's id fixes its record 
 needs a fresh read of the chain before a refusal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

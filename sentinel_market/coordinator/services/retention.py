@@ -21,8 +21,6 @@ All other times are block times. Coordinators that share storage all run this ta
 so they need no leader. Only the `evict_` functions delete to make space.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Find stalled jobs for the page and the metrics. Only the database is read, so this works while the chain is down."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -4,8 +4,6 @@ Every participant renews its status and reads the others several times in `conta
 UPDATE, and reads come from memory, which notifications keep current.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -5,8 +5,6 @@ No route serves them, as their names aren't digests. S3's own multipart uploads 
 be read, and a blob's digest must be checked before it appears.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -109,7 +107,7 @@ class UploadService:
             state = await self._check_upload(access, upload)
             if state.lacks_bytes:
                 self._require_room(upload, missing_bytes=state.stop - state.start)
-        except (StorageLimitError, HTTPException):
+        except StorageLimitError, HTTPException:
             if not await self._is_stored(upload):
                 raise
             return _STORED

@@ -3,8 +3,6 @@
 The result is only a hint. A party reads the job itself when the hint changes, and also periodically.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

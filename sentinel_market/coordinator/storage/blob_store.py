@@ -3,8 +3,6 @@
 A store checks neither permissions nor quotas, which `services/blobs.py` does. See decision 0053 in docs/decisions.
 """
 
-from __future__ import annotations
-
 import contextlib
 from abc import ABC, abstractmethod
 from typing import BinaryIO, Final

@@ -3,8 +3,6 @@
 An upload is written to the folder `partial` first, and then renamed. So a reader never sees half of a blob.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

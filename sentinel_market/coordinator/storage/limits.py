@@ -5,8 +5,6 @@ Every party has its own quota, so none can use up the space of another. Until it
 its submitter may store only a little.
 """
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 from typing import Final

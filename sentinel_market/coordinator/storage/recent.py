@@ -1,21 +1,17 @@
 """A size-bounded TTL cache of recent writes, since most messages and blobs are read right after their upload."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Hashable
 from contextlib import suppress
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from cachetools import TTLCache
-
-V = TypeVar("V")
 
 _MAX_AGE_SECONDS: Final = 30
 _OVERHEAD_BYTES: Final = 512
 
 
-class RecentCache(Generic[V]):
+class RecentCache[V]:
     """A thread-safe `TTLCache` that keeps values for half a minute. `count_bytes` returns the size of a value."""
 
     def __init__(self, max_bytes: int, count_bytes: Callable[[V], int]) -> None:

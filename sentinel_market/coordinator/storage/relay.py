@@ -8,19 +8,15 @@ No read changes a quota or an expiry, so a sender cannot learn which tensors the
 permission.
 """
 
-from __future__ import annotations
-
 import contextlib
 from abc import ABC, abstractmethod
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.relay import KEEP_TENSOR_SECONDS, RelayDigests, TensorKey, max_tensor_bytes
-
-T = TypeVar("T")
 
 _USUAL_QUOTA_BYTES: Final = 256 * 10**6
 KEY_BYTES: Final = 1024
@@ -111,7 +107,7 @@ class RelayStore(ABC):
         finally:
             self._charge(job_id, -size, sender)
 
-    async def call(self, method: Callable[[], T]) -> T:
+    async def call[T](self, method: Callable[[], T]) -> T:
         """Run a method of this store without blocking the event loop."""
         return method()
 

@@ -3,8 +3,6 @@
 The endpoint, the region and the credentials come from the usual AWS_* variables.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import re
@@ -80,7 +78,7 @@ class S3BlobStore(BlobStore):
             self._client = boto3.Session().client("s3", config=_CONFIG)
             if public_url is not None:  # A signature covers the host. Signing sends no request.
                 self._signer = boto3.Session().client("s3", endpoint_url=public_url, config=_SIGNER_CONFIG)
-        except (BotoCoreError, ValueError):
+        except BotoCoreError, ValueError:
             raise ConfigError(
                 "the settings of S3 are not valid; check AWS_PROFILE and AWS_DEFAULT_REGION, and write "
                 "AWS_ENDPOINT_URL like https://s3.example"

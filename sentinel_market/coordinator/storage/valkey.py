@@ -5,15 +5,13 @@ has the rules of `relay.MemoryRelayStore`, and both pass the same tests. A tenso
 because Lua would copy and hash them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 import re
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import valkey
 import valkey.asyncio
@@ -35,7 +33,6 @@ from sentinel_market.protocol.relay import KEEP_TENSOR_SECONDS, RelayDigests, Te
 from sentinel_market.utils.errors import ConfigError
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 _URL: Final = re.compile(r"valkeys?://(?:[^@/?#\[\]\s]*@)?(?:[\w.-]+|\[[0-9a-f:]+\])(?::[0-9]{1,5})?(?:/[0-9]{1,3})?")
 _TIMEOUT_SECONDS: Final = 10
@@ -210,7 +207,7 @@ class ValkeyRelayStore(RelayStore):
         with _translate_errors():
             return super().used_bytes + int(self._client.hget(f"{self._prefix}bytes", "all") or 0)
 
-    async def call(self, method: Callable[[], T]) -> T:
+    async def call[T](self, method: Callable[[], T]) -> T:
         with _translate_errors():
             async with asyncio.timeout(_TIMEOUT_SECONDS):  # This also bounds the wait for a thread.
                 return await asyncio.get_running_loop().run_in_executor(self._threads, method)

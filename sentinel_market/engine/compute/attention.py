@@ -10,8 +10,6 @@ In shapes, N is the batch size times the key heads. R is the query tokens times 
 ordered by token. K counts the keys, and D is the width of a head.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Iterator

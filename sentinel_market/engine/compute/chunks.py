@@ -1,7 +1,5 @@
 """The sizes of the chunks in which a step handles its largest tensors. They bound its memory, and affect its bits."""
 
-from __future__ import annotations
-
 from typing import Final
 
 MAX_LOGITS: Final = 1 << 25

@@ -10,8 +10,6 @@ the class if it reproduces those digests (see `conformance.self_test`).
 For GPUs this rests on the documentation of cuBLAS and of PyTorch's deterministic mode. No GPU has run this code.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -9,13 +9,11 @@ Such numbers are passed as tensors on the device. Each graph is compiled from a 
 and a call that matches no graph runs eagerly. So the self-test can check every graph that training will use.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Generic, ParamSpec, TypeVar, cast
+from typing import Any, Final, cast
 
 import torch
 from torch import Tensor
@@ -24,8 +22,6 @@ from sentinel_market.utils.errors import ConfigError
 
 log = logging.getLogger(__name__)
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
 INDUCTOR_OPTIONS: Final[dict[str, Any]] = {
     # Only operations of IEEE 754: no fused multiply-add, no approximate division, and no flushing of subnormals.
@@ -94,7 +90,7 @@ def get_implementation() -> Implementation:
     return _implementation
 
 
-class Kernel(Generic[P, R]):
+class Kernel[**P, R]:
     """A function of tensors without autograd, which runs fused if the implementation of this process is compiled.
 
     Args:
@@ -162,7 +158,7 @@ class Kernel(Generic[P, R]):
                     log.warning("%s, so it runs more slowly.", error)
 
 
-def kernel(
+def kernel[**P, R](
     examples: Callable[[str | torch.device], Sequence[tuple[Any, ...]]],
 ) -> Callable[[Callable[P, R]], Kernel[P, R]]:
     """Return a decorator that turns a function into a `Kernel`."""

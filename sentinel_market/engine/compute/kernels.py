@@ -8,8 +8,6 @@ Each kernel has the signature of the aten operator that it replaces in `portable
 products are in `products`.
 """
 
-from __future__ import annotations
-
 import decimal
 import math
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Tensors in the blobs of `utils.mapped`. A large tensor is memory-mapped and read-only, so clone it to write."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 

@@ -9,8 +9,6 @@ Operators on integers run as they are. Only the bits of a NaN may differ between
 a result that is not NaN.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache, partial

@@ -8,8 +8,6 @@ threads can change a bit. The codes also fit into fp16, so a GPU can use its ten
 A NaN or an Inf makes its scale NaN, so every result that uses this scale is NaN too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import reduce
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The bit widths and sizes of the tensors between pipeline stages, for code that does not import torch."""
 
-from __future__ import annotations
-
 import math
 from typing import Final, Literal, Protocol
 

@@ -5,8 +5,6 @@ An option is a dataclass field whose default is `option(...)`. Its annotation gi
     weight_decay: Annotated[float, Field(ge=0, le=10)] = option(0.1, "AdamW's weight decay.", group=OPTIMIZER)
 """
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 import tomllib

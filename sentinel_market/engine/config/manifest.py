@@ -1,7 +1,5 @@
 """The manifest, whose digest names a checkpoint of all pipeline stages."""
 
-from __future__ import annotations
-
 import json
 import operator
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The logged metrics of training steps and of evaluations, and the choice of the best checkpoint."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@
 every bit of the result. It holds no examples and no local paths, so it can be published. Nothing here imports torch.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import operator
@@ -618,7 +616,7 @@ def _cut_layers(num_layers: int, stages: int, *, embedding: int, head: int) -> t
 def _parse_architecture(text: str) -> Mapping[str, Any]:
     try:
         settings = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return settings if isinstance(settings, dict) else {}
 

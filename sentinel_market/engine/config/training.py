@@ -1,7 +1,5 @@
 """The hyperparameters and the learning rate schedule of a step. Start at `training_config`."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, fields
 

@@ -7,8 +7,6 @@ changes. Each process that computes then calls `enter_implementation`.
 Compiling takes minutes, so compiled kernels are tested only on request. Until then, everybody gets eager kernels.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math
@@ -190,7 +188,7 @@ def _kernels_folder() -> Path:
 def _read_result(path: Path) -> SelfTest | None:
     try:
         return _STORED_RESULT.validate_json(path.read_bytes(), strict=True)
-    except (FileNotFoundError, ValidationError):
+    except FileNotFoundError, ValidationError:
         return None
 
 

@@ -6,8 +6,6 @@ arithmetic, `steps` are whole training steps in it, and `host` is what every com
 All inputs come from a BLAKE3 stream, because the random numbers of torch depend on the processor.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os
@@ -196,7 +194,7 @@ class StepCase:
         tokens, targets = ids[..., :-1].clone(), ids[..., 1:].clone()
         tokens[..., self.seq_len // 2].bitwise_not_()  # A negative id starts the second document.
         targets[..., :2] = IGNORED
-        microbatches = tuple(map(Microbatch, tokens, targets))
+        microbatches = tuple(map(Microbatch, tokens, targets, strict=True))
         return Batch(microbatches, count_targets(targets))
 
     def run(self, stages: Sequence[StageModel], config: TrainingConfig = CONFIG) -> list[Tensor]:

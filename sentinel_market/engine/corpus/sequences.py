@@ -8,8 +8,6 @@ of each further document has a *document mark*: it is stored as `~id`, which is 
 marks, and `token_ids` removes them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property

@@ -8,8 +8,6 @@ equal rows must give equal bytes everywhere, which zlib and zstd do not promise.
 3. The ids follow without gaps: first of all tokens, and then of the targets that are neither masked nor the next token.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

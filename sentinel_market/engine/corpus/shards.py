@@ -6,8 +6,6 @@ all its shards in one file, which begins with the offset and the size of each.
 The spec limits a shard's size, or else a job could make a step's download slow enough to get its worker dropped.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import tempfile

@@ -4,8 +4,6 @@ Native attention calls `sdpa` once for each packed document, which can then use 
 longer than a sliding window gets a mask. Portable attention is in `engine.compute.attention`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import pairwise
 from typing import Any, Final

@@ -8,8 +8,6 @@ In shapes, n counts tokens, E the experts of a layer, and k those of each token.
 Source: Fedus et al., "Switch Transformers", https://arxiv.org/abs/2101.03961, equations 4 to 6.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

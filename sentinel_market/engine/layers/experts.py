@@ -5,8 +5,6 @@ copy of all experts. Here each expert is two ordinary matrix products, and no su
 threads finish. So a step repeats bit for bit. In shapes, n counts tokens, and k the experts of each token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from types import MethodType
 from typing import Any

@@ -5,14 +5,12 @@ eagerly between those graphs, because their shapes depend on the data. Checkpoin
 so a layer runs the same kernels whether or not it is recomputed.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -25,8 +23,6 @@ from sentinel_market.utils.errors import SentinelError
 from sentinel_market.utils.memory import release_free_memory
 
 log = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 
 @dataclass(kw_only=True)
@@ -66,7 +62,7 @@ class LayerRunner:
         finally:
             self.kept_layers, self.is_compiled = settings
 
-    def run_step(self, step: Callable[[], T], *, caller_can_free_memory: bool = False) -> T:
+    def run_step[T](self, step: Callable[[], T], *, caller_can_free_memory: bool = False) -> T:
         """Call a training step. If it fails, give up the kept layers or the compiler, and call it again.
 
         The whole step is repeated, because a failure in a backward pass leaves a part of the gradient behind.

@@ -3,8 +3,6 @@
 It computes what `trainable_token_indices` of `peft` computes, without a copy of the table.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any

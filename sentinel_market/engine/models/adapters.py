@@ -3,8 +3,6 @@
 `architecture` calls `add_adapters` on the meta model. Every parameter that it adds has `.lora_` in its name.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import torch

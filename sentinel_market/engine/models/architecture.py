@@ -5,8 +5,6 @@ The input is a `ModelSection`, the part of a spec that describes the model. Its 
 `with_architecture` fills in the sizes for a new spec, and `require_valid_architecture` checks an untrusted one.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import math

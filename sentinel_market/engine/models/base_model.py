@@ -7,8 +7,6 @@ Planning calls `resolve_model` and then `identify_weights`. Neither downloads we
 calls `require_base_model` for its stages.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -281,7 +279,7 @@ def _find_published_catalog(model: ModelSection, snapshot: Path) -> Catalog:
 def _read_resolved_catalog(model: ModelSection) -> Catalog | None:
     try:
         return CATALOG_JSON.validate_json(_resolved_catalog_path(model).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -4,8 +4,6 @@ A spec names the catalog's digest. So every machine agrees on the file and the b
 has downloaded. Headers are in the `safetensors` format.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import re

@@ -5,8 +5,6 @@ families below are built, and only from the settings that their configuration cl
 make the library fetch code, so `architecture` refuses those that `declared_settings` leaves out.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import json

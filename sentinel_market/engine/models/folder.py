@@ -4,8 +4,6 @@
 In each function, `source` is the name of the model in an error: its folder, or its name on the hub.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -4,8 +4,6 @@ Configurations and tokenizers arrive in the hub's own cache, where a *snapshot* 
 bypass it: `stream_file` hands their bytes to the store, which keeps only the tensors that this machine needs.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator, Sequence

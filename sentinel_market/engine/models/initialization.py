@@ -7,8 +7,6 @@ A normal variate is the scaled sum of twelve 16-bit integers of a BLAKE3 stream 
 takes only integer sums and one IEEE operation, so the bits are the same everywhere.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ moments and gradients all have this layout. Names and order are those of `transf
 vocabulary size and D the hidden size.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from functools import lru_cache

@@ -14,8 +14,6 @@ The layers of `bitsandbytes` are not used, because they choose a kernel by the m
 quantization, because it subtracts their mean, whose last bit depends on the machine too.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Final
 

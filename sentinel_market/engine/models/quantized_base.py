@@ -4,8 +4,6 @@ Published 4-bit tensors are stored as they are. Other matrices are quantized to 
 tensor at a time, so the 16-bit weights of a download are not kept.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Annotated, Final

@@ -4,8 +4,6 @@ Files are pre-quantized if `transformers` saved them with NF4 of `bitsandbytes`,
 Each machine can quantize other files to NF4, which `quantized_base` does.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import replace

@@ -5,8 +5,6 @@ that this machine has needed, with its published name and type. All processes me
 one copy. `store_tensors` writes, `load_stored_tensor` reads, and `make_room` deletes old downloads.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import json
@@ -32,7 +30,7 @@ from sentinel_market.engine.models.tensor_names import assemble_parameter
 from sentinel_market.utils.errors import ConfigError, JobUnavailableError
 from sentinel_market.utils.files import cache_folder, write_atomically
 
-Chunks = Generator[bytes, None, None]
+Chunks = Generator[bytes]
 """The content of a file, piece by piece."""
 
 _CATALOG_FILE: Final = "catalog.json"

@@ -5,8 +5,6 @@ where `transformers` has a stack of all. The spec states both, as `tensor_prefix
 follow from the spec alone, and not from the files that a machine happens to hold.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection
 from dataclasses import replace

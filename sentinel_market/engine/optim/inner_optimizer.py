@@ -11,8 +11,6 @@ Sources: Jordan et al., "Muon: An optimizer for hidden layers in neural networks
 https://kellerjordan.github.io/posts/muon/. The scale of its steps is from Liu et al., https://arxiv.org/abs/2502.16982.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

@@ -10,8 +10,6 @@ Sources: Gupta et al., "Deep Learning with Limited Numerical Precision", https:/
 et al., "8-bit Optimizers via Block-wise Quantization", https://arxiv.org/abs/2110.02861.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Final

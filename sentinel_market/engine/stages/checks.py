@@ -3,8 +3,6 @@
 They run trial passes on a tiny copy of the model, because many unsupported settings show only then.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final
 

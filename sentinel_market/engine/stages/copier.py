@@ -4,22 +4,18 @@ A GPU overlaps a copy with its kernels only if the host's side is pinned. torch 
 of two and never frees it, so all copies go through two small pinned buffers.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from itertools import cycle
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from sentinel_market.engine.compute.chunks import PINNED_BUFFER_BYTES
 
-K = TypeVar("K")
-V = TypeVar("V")
 _Copy = tuple[Tensor, Tensor]
 """A target and its source."""
 
@@ -40,7 +36,7 @@ class Copier:
             self._stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
             self._buffers = [torch.empty(PINNED_BUFFER_BYTES, dtype=torch.uint8, pin_memory=True) for _ in range(2)]
 
-    def prefetch(self, load: Callable[[K], V], keys: Sequence[K]) -> Generator[V]:
+    def prefetch[K, V](self, load: Callable[[K], V], keys: Sequence[K]) -> Generator[V]:
         """Yield `load(key)` for each key. The background thread loads the next value while the caller computes.
 
         The caller must close the generator, which finishes all writes. The background thread reuses free memory at
@@ -79,7 +75,7 @@ class Copier:
         else:
             queue.append((target.detach(), source.detach()))
 
-    def _start(self, load: Callable[[], V]) -> Future[V]:
+    def _start[V](self, load: Callable[[], V]) -> Future[V]:
         """In the background, finish the queued writes, which frees their sources, and then call `load`."""
         self.synchronize()
         writes, self._writes = self._writes, deque()

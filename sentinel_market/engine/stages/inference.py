@@ -1,7 +1,5 @@
 """A whole model that only runs forward. It generates with the `generate` method of `transformers`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A `transformers` and `peft` model over the memory-mapped base weights: all layers, or one pipeline stage."""
 
-from __future__ import annotations
-
 import copy
 from collections import deque
 from collections.abc import Iterator, Sequence

@@ -13,8 +13,6 @@ Sources: Ren et al., "ZeRO-Offload", https://arxiv.org/abs/2101.06840, and Lv et
 Large Language Models with Limited Resources" (LOMO), https://arxiv.org/abs/2306.09782.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing

@@ -9,8 +9,6 @@ FSDP2 gives the bits of a single device. Tensor parallelism splits sums, so its 
 Sums use all-gather and then add in rank order, because the order of NCCL's all-reduce depends on the topology.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial, reduce
 from typing import Any, Final, NamedTuple

@@ -9,8 +9,6 @@ Source: Pudipeddi et al., "Training Large Neural Networks with Constant Memory u
 https://arxiv.org/abs/2002.05645.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
@@ -171,7 +169,7 @@ class StreamedStage(StageModel):
     def _pop_kept_passes(self, microbatches: Sequence[Microbatch]) -> list[Pass]:
         """Return the kept passes if they belong to these microbatches. Otherwise drop them, to make room."""
         kept, self._kept = self._kept, []
-        is_same = len(kept) == len(microbatches) and all(map(_has_inputs, kept, microbatches))
+        is_same = len(kept) == len(microbatches) and all(map(_has_inputs, kept, microbatches, strict=True))
         return kept if is_same else []
 
     def _forward_layers(

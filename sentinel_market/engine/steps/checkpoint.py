@@ -4,8 +4,6 @@ N is the length of a stage's flat vector of trainable weights (see `models.layou
 A large state stays on the disk: its vectors are memory-mapped and read-only (see `utils.mapped`).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import torch

@@ -3,8 +3,6 @@
 Training and replay both call these functions, so they use the same batch for each step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The loss of next-token prediction, computed in chunks of logits. Start at `compute_losses`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Protocol
 

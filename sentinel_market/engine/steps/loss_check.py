@@ -4,8 +4,6 @@ A false pseudo-gradient can have an honest norm and still ruin the model. So the
 `LOSS_FENCE` in a round. Within a compute class, the loss has the same bits on every machine.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import Final

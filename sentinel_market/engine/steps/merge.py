@@ -5,8 +5,6 @@ https://arxiv.org/abs/2311.08105). A model from scratch also gets `noise` in tha
 Only the loss check depends on the compute class. N is the size of a stage.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Sequence

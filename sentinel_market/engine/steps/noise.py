@@ -9,8 +9,6 @@ byte of a BLAKE3 stream and a few IEEE operations for each weight. So it has the
 `lab.bench.learning --noise-control` measures its effect on the loss.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Final

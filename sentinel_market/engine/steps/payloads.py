@@ -3,8 +3,6 @@
 The readers take untrusted bytes. They bound the size, and check the codes.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import torch

@@ -8,8 +8,6 @@ of the microbatches, so the schedule changes no bit, and a replay needs no sched
 Only `planned_in_flight` forward passes hold their inputs until their backward passes. The others decode them again.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import deque
 from dataclasses import replace

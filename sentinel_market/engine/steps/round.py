@@ -6,8 +6,6 @@ functions, and so runs the same operations. A worker of a pipeline has only one 
 stage's `LocalUpdate` itself.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Callable, Sequence

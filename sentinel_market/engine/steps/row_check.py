@@ -7,8 +7,6 @@ distinct rows is the same on every machine. `lab.bench.damage` measures it for h
 In a model from scratch, `noise` revives weights that are zero or equal. It cannot open gates that are far below zero.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final

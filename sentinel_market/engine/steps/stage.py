@@ -6,8 +6,6 @@ the gradient there too, so that the optimizer can run on the GPU.
 Large initial weights, weights after local steps and pseudo-gradients are memory-mapped and read-only (`utils.mapped`).
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 

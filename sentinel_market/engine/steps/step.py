@@ -4,8 +4,6 @@ The passes leave their gradient in each stage, and `round` applies it. The batch
 the tensors between pipeline stages as codes; see `codecs.boundaries`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

@@ -5,12 +5,10 @@ its own. A GPU computes with torch. Both round `+`, `-`, `*` and the quotient of
 round a Python number to fp32 first. So the same code serves both, if it uses the `divide` and `sqrt` of this module.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 import numpy as np
 from torch import Tensor
@@ -20,10 +18,9 @@ from sentinel_market.engine.compute.chunks import DEVICE_VECTOR_CHUNK, HOST_VECT
 from sentinel_market.engine.compute.mapped import join_tensors
 from sentinel_market.engine.compute.products import split
 
-Array: TypeAlias = Any
+type Array = Any
 """A numpy array on the host, or a tensor on a GPU."""
 
-T = TypeVar("T")
 
 # `iter_chunks` computes this many chunks at a time.
 _WINDOW_CHUNKS = 32
@@ -44,7 +41,7 @@ def sqrt(x: Array) -> Array:
     return kernels.sqrt(x) if isinstance(x, Tensor) else np.sqrt(x, out=x)
 
 
-def map_chunks(function: Callable[[slice], T], size: int, *, on_host: bool = True) -> list[T]:
+def map_chunks[T](function: Callable[[slice], T], size: int, *, on_host: bool = True) -> list[T]:
     """Call a function for each chunk of a flat vector of `size` elements, and return the results in order.
 
     The host uses all its cores. The chunks are whole blocks of the quantizer, and do not depend on the number of cores.
@@ -59,7 +56,7 @@ def map_chunks(function: Callable[[slice], T], size: int, *, on_host: bool = Tru
         return list(pool.map(function, chunks))
 
 
-def iter_chunks(function: Callable[[slice], T], size: int) -> Iterator[T]:
+def iter_chunks[T](function: Callable[[slice], T], size: int) -> Iterator[T]:
     """Like `map_chunks` on the host, but yield the results, so that only a few of them are in memory."""
     chunks = list(split(size, HOST_VECTOR_CHUNK))
     with ThreadPoolExecutor(os.cpu_count(), "chunks") as pool:

@@ -4,8 +4,6 @@ The replicas take turns in one order, which follows from the run's seed, so any 
 step. In shapes, B is the microbatch size, T the sequence length, and D the hidden size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Count the distinct rows of a matrix's gradient, for `steps.row_check`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The outputs of a microbatch, and the clipping of a step's gradient."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

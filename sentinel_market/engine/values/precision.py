@@ -1,7 +1,5 @@
 """Mixed precision: matrix products and attention run in bf16, and all that is trained stays fp32."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import Final

@@ -7,8 +7,6 @@ A file has the bytes that the safetensors library would write. It is read and wr
 all tensors into memory in both directions. See `utils.mapped` for how a large file stays on the disk.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Mapping
@@ -116,7 +114,7 @@ def load_tensors(data: Blob, *, max_tensors: int, max_payload_bytes: int) -> dic
             for name, part in zip(names, parts, strict=True):
                 tensors[name] = part.view(meta_tensors[name].dtype).view_as(meta_tensors[name])
             return tensors
-    except (AttributeError, KeyError, OverflowError, TypeError, ValueError, RuntimeError):
+    except AttributeError, KeyError, OverflowError, TypeError, ValueError, RuntimeError:
         pass  # The error's message could repeat untrusted text from the file.
     raise MalformedError("the bytes are not a safetensors file")
 

@@ -1,7 +1,5 @@
 """Load the ABIs that `make abi` exports, and encode and decode calls. Structs are dicts keyed by field name."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ It has one object per contract: `token`, `registry`, `vault`, `market`, `court` 
 for reads and a `Transactor` for writes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cached_property

@@ -1,7 +1,5 @@
 """The base class of `Token`, `Market` and the other clients, which each call one contract."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from web3.contract.contract import ContractFunctions

@@ -1,7 +1,5 @@
 """The client of the Court contract, which slashes a worker on a countersigned report. Use it as `ChainClient.court`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict
 

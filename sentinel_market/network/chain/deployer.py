@@ -4,8 +4,6 @@ Each contract and each of the market's libraries takes one transaction. The last
 market and the court.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -100,7 +98,7 @@ def read_currency(rpc: Sequence[str], token: str) -> Currency:
     erc20 = provider.w3.eth.contract(Web3.to_checksum_address(token), abi=load_artifact("Token").abi).functions
     try:
         currency = Currency(erc20.symbol().call(), erc20.decimals().call())
-    except (RevertError, BadFunctionCallOutput, ValueError, OverflowError):
+    except RevertError, BadFunctionCallOutput, ValueError, OverflowError:
         raise ConfigError(f"{token} is not an ERC-20 token on the chain of {provider.hosts}") from None
     if not re.fullmatch(SYMBOL_PATTERN, currency.symbol) or currency.decimals > 24:
         raise ConfigError(f"the token {token} needs a plain symbol of up to 16 characters, and at most 24 decimals")

@@ -1,7 +1,5 @@
 """Read the immutable parameters of the deployed contracts. Amounts are in base units, and periods in seconds."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 

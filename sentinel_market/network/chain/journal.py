@@ -8,8 +8,6 @@ Calls that are not idempotent, such as a payment, stay *unacknowledged* until th
 then, repeating the command waits for the same transaction.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 import time

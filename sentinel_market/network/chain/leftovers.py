@@ -1,7 +1,5 @@
 """Find a job's pay that no settlement and no slash has decided, for the network's owner to release or return."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from sentinel_market.network.chain.client import ChainClient

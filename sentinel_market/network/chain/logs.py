@@ -1,7 +1,5 @@
 """Fetch the contracts' events with eth_getLogs, and decode them. Use it as `ChainReader.logs`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -77,7 +75,7 @@ class LogReader:
         try:
             args = decode_values(topic_fields, b"".join(log["topics"][1:]))
             args |= decode_values(data_fields, log["data"])
-        except (DecodingError, ValueError, OverflowError):
+        except DecodingError, ValueError, OverflowError:
             # The events have no strings, so no user can make one undecodable. The node is at fault.
             raise self._provider.reject_answer(f"its event {event.event_name} cannot be decoded") from None
         return ChainEvent(

@@ -3,8 +3,6 @@
 A job's round records form a hash chain: each names its parent, and the first names the job's id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import asdict
 from typing import NamedTuple

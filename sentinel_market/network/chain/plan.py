@@ -4,8 +4,6 @@ A `ChainClient` adds each transaction to its `TransactionPlan` before sending it
 it, which implements `--dry-run`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from typing import Any

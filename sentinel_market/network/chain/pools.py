@@ -1,7 +1,5 @@
 """The client of the pools, through which many backers pay for one run. Use it as `ChainClient.pools`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from web3.contract.contract import Contract, ContractFunction

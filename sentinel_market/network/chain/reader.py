@@ -4,12 +4,10 @@ Views are called at a block number that never decreases, so a lagging node canno
 cached until the next block.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Hashable, Mapping
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from eth_abi.exceptions import DecodingError
 from hexbytes import HexBytes
@@ -23,7 +21,6 @@ from sentinel_market.network.chain.reverts import decode_revert
 from sentinel_market.network.chain.rpc import FallbackProvider, RevertError, RpcError
 from sentinel_market.utils.errors import ChainMismatchError, ChainUnavailableError
 
-T = TypeVar("T")
 PAGE_SIZE: Final = 200
 MAX_LIST_LENGTH: Final = 200_000
 _MAX_CACHED_READS: Final = 256
@@ -114,10 +111,10 @@ class ChainReader:
         answer = self.provider.request("eth_call", {"to": function.address, "data": calldata}, hex(block))
         try:
             return decode_result(function, HexBytes(answer))
-        except (DecodingError, ValueError, OverflowError):
+        except DecodingError, ValueError, OverflowError:
             raise self.provider.reject_answer(f"{function.fn_name} returned {answer[:40]}") from None
 
-    def _cached(self, key: Hashable, read: Callable[[], T]) -> T:
+    def _cached[T](self, key: Hashable, read: Callable[[], T]) -> T:
         """Cache the result of `read` until the newest block changes. A poll without a new block takes one request."""
         head = self.provider.head_hash
         cached_head, values = self._cache

@@ -1,7 +1,5 @@
 """The client of the VerifierRegistry contract, in which the network's owner admits and removes verifiers."""
 
-from __future__ import annotations
-
 from sentinel_market.network.chain.abis import ZERO_ADDRESS
 from sentinel_market.network.chain.contract import ContractClient
 from sentinel_market.network.chain.transactor import TransactionReceipt

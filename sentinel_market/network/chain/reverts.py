@@ -3,8 +3,6 @@
 `decode_revert` looks up the Solidity error by its selector, and fills its arguments into the template in `SENTENCES`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime

@@ -5,8 +5,6 @@ exposes a node that lags or serves another chain. A caller that finds a response
 `retry` then moves on to the next endpoint.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math
@@ -19,7 +17,7 @@ import zlib
 from base64 import b64encode
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 from urllib.parse import quote, unquote_to_bytes, urlsplit
 
 import httpcore
@@ -38,8 +36,6 @@ from sentinel_market.utils.settings import host_of
 from sentinel_market.utils.text import escape_controls
 
 log = logging.getLogger(__name__)
-P = ParamSpec("P")
-T = TypeVar("T")
 
 TIMEOUT_SECONDS: Final = 10.0
 MAX_ANSWER_BYTES: Final = 32 << 20
@@ -97,7 +93,7 @@ class _Endpoint:
         )
         try:
             response = send()
-        except (httpcore.ReadError, httpcore.RemoteProtocolError):  # The server may have closed an idle connection.
+        except httpcore.ReadError, httpcore.RemoteProtocolError:  # The server may have closed an idle connection.
             response = send()
         content = response.body or b""
         if content.startswith(_GZIP_MAGIC):  # wbits=31 selects gzip, and the limit stops a decompression bomb.
@@ -174,7 +170,7 @@ class FallbackProvider(JSONBaseProvider):
         header = self._headers.get(self.highest_block)
         return None if header is None else header["hash"]
 
-    def retry(self, read: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    def retry[**P, T](self, read: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Retry `read` with exponential backoff on ChainUnavailableError, for at most `retry_seconds`."""
 
         def warn(state: RetryCallState) -> None:

@@ -4,8 +4,6 @@ The provider validates results before web3.py's formatters see them, because tho
 input. Values stay hex strings, in lower case. Unused fields are dropped, because chains differ in them.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final
 
 from pydantic import FailFast, Field, StringConstraints, TypeAdapter, ValidationError

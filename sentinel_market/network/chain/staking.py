@@ -1,7 +1,5 @@
 """Add and withdraw stake and earnings, in base units. A function may send several transactions."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from sentinel_market.network.chain.client import ChainClient

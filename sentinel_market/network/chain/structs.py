@@ -3,12 +3,10 @@
 A struct is a dict with Solidity's field names. Digests are bytes in a struct, and hex strings in a dataclass.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import fields
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic.alias_generators import to_camel
 
@@ -18,7 +16,6 @@ from sentinel_market.protocol.settlement import Payroll, Position, Settlement, S
 from sentinel_market.utils.errors import ChainUnavailableError
 
 Struct = dict[str, Any]
-T = TypeVar("T", bound=Job | Lease | Payroll | Pool | Position | Report | RoundRecord | Slash | Terms | Work)
 
 _member_name = cache(to_camel)
 
@@ -91,7 +88,9 @@ def decode_slash(event: Mapping[str, Any], transaction: str) -> Slash:
     return _decode(Slash, event, case=event["caseId"].hex(), report=report, transaction=transaction)
 
 
-def _decode(cls: type[T], struct: Mapping[str, Any], **values: Any) -> T:
+def _decode[T: Job | Lease | Payroll | Pool | Position | Report | RoundRecord | Slash | Terms | Work](
+    cls: type[T], struct: Mapping[str, Any], **values: Any
+) -> T:
     """Build a dataclass. Each field that is not in `values` is the struct's member of the same name."""
     for field in fields(cls):
         if field.name not in values:

@@ -4,8 +4,6 @@ A closed job takes no new workers, but accepts round records for a grace period.
 refunded, except for what held or frozen pay may still claim.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, Literal
 

@@ -1,7 +1,5 @@
 """The client of the ERC-20 contract in which a network stakes and pays. Use it as `ChainClient.token`."""
 
-from __future__ import annotations
-
 from web3.contract.contract import ContractFunction
 
 from sentinel_market.network.chain.abis import bind_in_range

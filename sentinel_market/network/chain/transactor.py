@@ -7,8 +7,6 @@ needed. No transaction offers more than `max_gas_price`.
 That limit has no exception for records or slashes, because an RPC node that lies about fees could then drain the key.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Sequence

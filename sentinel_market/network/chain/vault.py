@@ -8,8 +8,6 @@ An account's money moves like this:
 Amounts are integers in the smallest unit of the currency. Each `intent` describes its transaction in error messages.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from sentinel_market.network.chain.abis import ZERO_ADDRESS, bind_in_range

@@ -4,8 +4,6 @@ The *operator* runs `sentinel network up`, and with it the first verifiers, unle
 `launch.py` calls this at every start.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Mapping
 from contextlib import closing

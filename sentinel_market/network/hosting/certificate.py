@@ -1,7 +1,5 @@
 """The self-signed TLS certificate of the coordinator of `sentinel network up --share`."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from cryptography import x509

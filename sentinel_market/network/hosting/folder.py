@@ -1,7 +1,5 @@
 """The folder in SENTINEL_HOME in which `sentinel network up` keeps its chain, its keys and its options."""
 
-from __future__ import annotations
-
 import secrets
 import shutil
 from dataclasses import dataclass

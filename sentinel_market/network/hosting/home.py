@@ -3,8 +3,6 @@
 While the network runs, the home's network file points to it, so other commands use this network.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

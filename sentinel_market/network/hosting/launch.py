@@ -5,8 +5,6 @@ resume from the `NetworkFolder`, but a network on Hardhat is temporary, and each
 coordinator has a public port with TLS. Otherwise it serves plain HTTP on loopback.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -4,8 +4,6 @@ A network stores its options for the next start. In this module, `given` holds o
 named this time, and `stored` holds those of the last start.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

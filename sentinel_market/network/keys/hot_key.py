@@ -3,8 +3,6 @@
 The line names the account, because the contracts cannot look an account up by its hot key.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Final

@@ -7,8 +7,6 @@ The format is Web3 Secret Storage version 3 with scrypt, which any wallet can im
 instead of 0.7 s and 256 MiB, and is meant for test funds and for random passwords.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

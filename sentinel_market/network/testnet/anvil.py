@@ -5,8 +5,6 @@ module mines the blocks, and saves and loads the state. Clients reach the node t
 answers until the newest block is saved. So no client sees a block that a crash could undo.
 """
 
-from __future__ import annotations
-
 import gzip
 import json
 import logging
@@ -211,7 +209,7 @@ class Anvil:
     def _read_state(self) -> dict[str, Any]:
         try:
             state: dict[str, Any] = json.loads(gzip.decompress(self._state_file.read_bytes()))
-        except (gzip.BadGzipFile, EOFError, zlib.error, ValueError):
+        except gzip.BadGzipFile, EOFError, zlib.error, ValueError:
             raise ConfigError(f"the chain's state {self._state_file} is damaged; restore it from a backup") from None
         return state
 

@@ -4,8 +4,6 @@
 faucet can never cost more than this daily amount.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final, Self
 
@@ -39,7 +37,7 @@ class FaucetKey(JsonModel):
         try:
             loaded = cls.from_bytes(path.read_bytes())
             SigningKey(bytes.fromhex(loaded.secret))
-        except (MalformedError, ValueError):
+        except MalformedError, ValueError:
             way_out = "restore it from a backup, or delete it, which loses its gas, and restart the network"
             raise ConfigError(f"{path} is damaged; {way_out}") from None
         return loaded

@@ -3,8 +3,6 @@
 It mines a block each second, and one at once for each transaction. Its state is only in memory.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Sequence
 from pathlib import Path

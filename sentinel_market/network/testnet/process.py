@@ -1,7 +1,5 @@
 """Starts a single server, such as a chain node, under a `Supervisor` of its own, and waits until it answers."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The HTTP server through which all clients reach the test chain. `anvil.py` answers its requests."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -49,7 +47,7 @@ class _Handler(BaseHTTPRequestHandler):
             body = self.server.answer(self.rfile.read(int(self.headers["Content-Length"])))
         except ChainUnavailableError:
             self.send_error(503)
-        except (ValueError, TypeError, KeyError):
+        except ValueError, TypeError, KeyError:
             self.send_error(400)
         else:
             self.send_response(200)

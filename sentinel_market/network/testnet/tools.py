@@ -4,8 +4,6 @@ The folder `npm` links to the checkout's package.json, its lock file and Hardhat
 them. npm checks each download against its hash in the lock file.
 """
 
-from __future__ import annotations
-
 import hashlib
 import importlib.util
 import logging

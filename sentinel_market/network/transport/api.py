@@ -3,8 +3,6 @@
 There is no login. A client signs its own access token, `ACCOUNT.TIME.SIGNATURE`, and sends it as a bearer token.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Annotated, Final

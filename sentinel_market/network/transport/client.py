@@ -3,8 +3,6 @@
 It verifies each blob and job file by its digest, and each message by its signature.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import secrets
@@ -13,7 +11,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
 from functools import lru_cache, partial
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 from pydantic import ValidationError
 
@@ -71,7 +69,6 @@ _MAX_ACCOUNT_VIEW_BYTES: Final = 1 << 19
 _MAX_JOB_VIEW_BYTES: Final = 1 << 22
 _MAX_REPORTED_PAGES: Final = 256
 _MAX_STATUSES_BYTES: Final = 2 * MAX_SLOTS * MAX_STATUS_BYTES
-_Model = TypeVar("_Model", bound=JsonModel)
 
 
 class RequestRefusedError(CoordinatorUnavailableError):
@@ -489,10 +486,12 @@ class CoordinatorClient:
                 attempts=Attempts(self._timeout),
             ).run()
 
-    def _get_json(self, path: str, model: type[_Model], description: str, *, max_bytes: int, wait: float = 0) -> _Model:
+    def _get_json[Model: JsonModel](
+        self, path: str, model: type[Model], description: str, *, max_bytes: int, wait: float = 0
+    ) -> Model:
         return self._parse_response(self._request("GET", path, max_bytes=max_bytes, wait=wait), model, description)
 
-    def _parse_response(self, response: Response, model: type[_Model], description: str) -> _Model:
+    def _parse_response[Model: JsonModel](self, response: Response, model: type[Model], description: str) -> Model:
         try:
             return model.from_bytes(response.body or b"")
         except MalformedError:

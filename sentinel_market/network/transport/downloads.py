@@ -1,7 +1,5 @@
 """Download a blob or a range of it, from the coordinator or its store, and resume with HTTP ranges after a cut."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The health check of a coordinator."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Final
 

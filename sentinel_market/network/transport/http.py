@@ -5,8 +5,6 @@ deadline for a whole request, headers included. httpx only has a timeout per rea
 time could block it indefinitely. See decision 0053.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

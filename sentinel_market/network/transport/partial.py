@@ -4,8 +4,6 @@ A download holds an `flock` on its file. Nothing in the file is trusted, because
 digest. A file is never truncated or overwritten, since it may be memory-mapped.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import secrets

@@ -1,7 +1,5 @@
 """A progress bar for the uploads and downloads that a user waits for."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

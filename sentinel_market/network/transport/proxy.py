@@ -1,7 +1,5 @@
 """Find the HTTP proxy for a connection to the coordinator or to an RPC node."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Final

@@ -3,8 +3,6 @@
 Programs of every version must understand each other here, so the header and the wheel's path must never change.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from dataclasses import dataclass

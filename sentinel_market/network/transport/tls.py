@@ -1,7 +1,5 @@
 """The TLS trust store for connections to the coordinator or an RPC node, with certificate pinning."""
 
-from __future__ import annotations
-
 import ssl
 from functools import cache
 

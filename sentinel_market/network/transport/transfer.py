@@ -1,7 +1,5 @@
 """What `downloads.py` and `uploads.py` share: the progress of a transfer, and when to retry after a lost connection."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from time import monotonic

@@ -1,7 +1,5 @@
 """Upload a blob in parts. The coordinator says which bytes it lacks, so a client needs no state to resume."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field

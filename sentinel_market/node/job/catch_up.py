@@ -4,8 +4,6 @@ A record names its checkpoint's manifest, and the manifest names the round's mer
 by a digest that leads back to the chain, and no signature has to be trusted.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

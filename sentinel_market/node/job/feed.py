@@ -5,14 +5,12 @@ and its `ReplicaPlan.run`. If a worker signs two messages of one kind about a st
 worker reports a round as diverged, that worker's update is ignored.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections import Counter
 from collections.abc import Hashable, Iterable, Sequence
 from contextlib import suppress
-from typing import Final, Generic, TypeVar, cast
+from typing import Final, cast
 
 from sentinel_market.network.transport.api import UNKNOWN_BLOCK
 from sentinel_market.network.transport.client import CoordinatorClient
@@ -33,9 +31,6 @@ from sentinel_market.protocol.messages import (
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.protocol.steps import RoundEvent
 from sentinel_market.utils.errors import CoordinatorUnavailableError
-
-M = TypeVar("M", bound=Message)
-K = TypeVar("K", bound=Hashable)
 
 _MAX_CACHED_BYTES: Final = 64 << 20
 
@@ -104,7 +99,7 @@ class Feed:
         with suppress(CoordinatorUnavailableError):  # The coordinator's next poll finds the block anyway.
             self._coordinator.read_feed(self._job_id, after=self._position, changed_block=block)
 
-    def find_step_message(
+    def find_step_message[M: Message](
         self, kind: type[M], worker: Lease, run: str, *, cursor: int, replica: int = 0
     ) -> Signed[M] | None:
         """Return a worker's message about a step."""
@@ -124,7 +119,7 @@ class Feed:
         with self._lock:
             return cast("list[RoundEvent]", self._steps.list_in_order(keys))
 
-    def find_worker_message(self, kind: type[M], worker: Lease) -> Signed[M] | None:
+    def find_worker_message[M: Message](self, kind: type[M], worker: Lease) -> Signed[M] | None:
         """Return a worker's first message of this kind, which must not be a `StepMessage`."""
         with self._lock:
             return cast("Signed[M] | None", self._others.messages.get((kind, worker.key, worker.id)))
@@ -139,7 +134,7 @@ class Feed:
         with self._lock:
             return self._steps.evicted_cursors.get(worker.key, -1) >= cursor
 
-    def messages(self, kind: type[M]) -> list[Signed[M]]:
+    def messages[M: Message](self, kind: type[M]) -> list[Signed[M]]:
         """Return the messages of this kind in the order of the feed. For a `StepMessage`, use `find_step_message`."""
         with self._lock:
             matches = [signed for signed in self._others.messages.values() if isinstance(signed.message, kind)]
@@ -199,7 +194,7 @@ class Feed:
         return False
 
 
-class _Index(Generic[K]):
+class _Index[K: Hashable]:
     """A size-bounded dictionary of messages. When full, the signer with the most bytes loses its oldest message."""
 
     def __init__(self) -> None:

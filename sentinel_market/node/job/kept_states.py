@@ -6,8 +6,6 @@ hard links to files that the worker has mapped anyway, so keeping a state writes
 A kept state is only a cache. A state has no checksum, because `catch_up` compares the result with the chain's record.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import shutil
@@ -57,7 +55,7 @@ class KeptStates:
         try:
             parts = [read_mapped(path) for path in sorted(self._locate(job_id, stage, steps).iterdir())]
             return Checkpoint.from_bytes(parts[0], size=size) if len(parts) == 1 else _join_parts(parts, size)
-        except (OSError, MalformedError):
+        except OSError, MalformedError:
             log.warning("The kept state of step %d is damaged, so it is fetched again.", steps)
             return None
 

@@ -7,8 +7,6 @@ A coordinator that loses its storage starts a new feed with a new id. Each uploa
 received the upload, so all uploads are sent again after a loss.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import threading

@@ -1,7 +1,5 @@
 """The heartbeat of a participant in a job, which renews its status and fetches the other parties' statuses."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 The program's loop reads `snapshot` and `feed`, calls `publish` for its results, and calls `wait` when it is idle.
 """
 
-from __future__ import annotations
-
 import logging
 import shutil
 import threading
@@ -231,7 +229,7 @@ class JobSession:
         previous = self.snapshot
         try:
             snapshot = self._read_snapshot(previous)
-        except (RecoverableError, TransactionRejectedError):
+        except RecoverableError, TransactionRejectedError:
             self._chain_is_current = False
             raise
         self._chain_is_current = True

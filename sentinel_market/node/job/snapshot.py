@@ -3,8 +3,6 @@
 A thread of `JobSession` refreshes the snapshot with `poll_job`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet

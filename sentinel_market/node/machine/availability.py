@@ -1,7 +1,5 @@
 """Track the pause state, the working hours and the sleeps of a worker or a verifier."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

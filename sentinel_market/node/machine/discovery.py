@@ -1,7 +1,5 @@
 """Discovery: a participant renews its listing, and a worker long-polls for jobs with vacant slots."""
 
-from __future__ import annotations
-
 import logging
 import os
 import platform

@@ -1,7 +1,5 @@
 """The working hours of a machine, such as `mon-fri 18:00-08:00`, in the machine's local time."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Iterator

@@ -3,8 +3,6 @@
 All functions are pure.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from sentinel_market.engine.config.spec import ComputeClass

@@ -1,7 +1,5 @@
 """The periodic tasks of workers and verifiers: withdraw pay and unbonded stake, and delete old files."""
 
-from __future__ import annotations
-
 import logging
 import shutil
 from collections.abc import Collection

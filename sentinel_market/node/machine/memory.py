@@ -1,7 +1,5 @@
 """Estimates the peak memory of a worker and of a verifier, in the terms of the trainer's `estimates.memory`."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final
 

@@ -4,8 +4,6 @@ Any job may use a public model, which is one whose weights this machine has down
 model serves only the submitters that the owner names, because a job's checkpoints and gradients reveal the weights.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Sequence

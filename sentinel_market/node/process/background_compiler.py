@@ -4,8 +4,6 @@ Until the compiled kernels have passed the self-test, jobs use eager kernels, wh
 usually compiled the kernels before its measurement, so this mainly serves CPUs.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Workers and verifiers open a `JobProcess`, and pass its `stages` to the function
 runs the functions of `rank`. The program itself never builds a model, and never touches a GPU.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os
@@ -16,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from functools import cache
 from pathlib import Path
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 from torch import Tensor
 
@@ -43,7 +41,6 @@ from sentinel_market.utils.isolation import START_SECONDS, ChildProcess, call_al
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _DOWNLOAD_SECONDS: Final = 12 * 3600
 _BUILD_SECONDS: Final = 3600
@@ -74,7 +71,7 @@ class RemoteStage(Stage):
         if process.spec.compute_class.tensor_parallel == 1:
             self.parallel_microbatches = max(len(process.rank_devices), process.memory_plan.group)
 
-    def _compute(self, function: Callable[..., T], *args: object, num_passes: int = 1) -> list[T]:
+    def _compute[T](self, function: Callable[..., T], *args: object, num_passes: int = 1) -> list[T]:
         """Call a function of `rank` for this stage, and add the call's time to `compute_seconds`."""
         start = time.monotonic()
         results = self.process.call(function, self.key, *args, num_passes=num_passes)
@@ -197,7 +194,7 @@ class JobProcess:
         _running.discard(self)
         self._cleanup.close()
 
-    def call(self, function: Callable[..., T], *args: object, num_passes: int = 1) -> list[T]:
+    def call[T](self, function: Callable[..., T], *args: object, num_passes: int = 1) -> list[T]:
         """Call a function in each rank, and return the results. After a failure, the next call starts new children.
 
         Raises:
@@ -262,7 +259,7 @@ class JobProcess:
             for stage in self._indices
         ]
 
-    def _call(
+    def _call[T](
         self, children: list[ChildProcess], function: Callable[..., T], *args: object, timeout: float = START_SECONDS
     ) -> list[T]:
         try:

@@ -4,8 +4,6 @@ Workers and verifiers call `measure_machine` at startup. The result goes into th
 get their quotes.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -4,8 +4,6 @@ There is one child, or *rank*, for each device. Everything that a job's model ca
 configuration, building the model, and computing.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Sequence

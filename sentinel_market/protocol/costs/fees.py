@@ -4,8 +4,6 @@ Amounts are in base units. `gas_price` is the price of a million gas, and `stora
 a day, as in the network's manifest. All functions are pure, and need no torch.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from sentinel_market.estimates.sizes import download_bytes, stored_base_bytes

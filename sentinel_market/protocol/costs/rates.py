@@ -3,8 +3,6 @@
 Amounts are in base units. This module needs no torch, so the coordinator can use it.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -5,8 +5,6 @@ job file plans, nor from the listings of workers, which anybody can send. It fol
 price and speed of the admitted verifiers. All functions are pure, and need no torch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median_low

@@ -6,8 +6,6 @@ A pipeline stores a message for each stage and step, and no tensors, because tho
 Sizes are in bytes. All functions are pure, and need no torch.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from typing import Final

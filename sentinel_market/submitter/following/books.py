@@ -1,7 +1,5 @@
 """The accounting of a job's budget, as pure functions without torch. Amounts are in base units."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The false updates in a model: those of its own job, and those of the earlier jobs of its pool. It needs no torch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

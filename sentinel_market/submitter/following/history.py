@@ -5,8 +5,6 @@ records on chain, and it is the first of its kind. That bounds the history's siz
 has no record yet.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterator, Sequence

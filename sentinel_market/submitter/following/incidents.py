@@ -1,7 +1,5 @@
 """Selects the events that a submitter should know about, as the notes of `JobProgress`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """The progress of a job, as `JobHandle.follow` reads it from the chain and the coordinator."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

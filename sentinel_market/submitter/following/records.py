@@ -4,8 +4,6 @@ A position is the number of steps before a step. A round has one set of metrics,
 Cursors and positions count from 0, whereas records and steps count from 1 in messages to the user.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

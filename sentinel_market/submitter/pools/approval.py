@@ -3,8 +3,6 @@
 The organizer and the owner each derive the terms from the chain, so only the signature passes between them.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from sentinel_market.network.chain.client import ChainClient

@@ -1,7 +1,5 @@
 """The backer's side of a pool: its review before a pledge, and the closing of a stalled job. It needs no torch."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from textwrap import fill, wrap
 from typing import Final

@@ -1,7 +1,5 @@
 """`PoolHandle`, with which organizers and backers follow, fund, continue and leave an open run."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 It needs no quote: `protocol.successor` derives the job file, and `approval` derives the terms.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Local copies of the submitter's posted jobs, so that they can be uploaded again if the coordinator loses them."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

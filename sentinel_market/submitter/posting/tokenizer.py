@@ -3,8 +3,6 @@
 Workers train on token ids, so no other blob has the tokenizer. Without it, a backer would get weights but no model.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from pathlib import Path

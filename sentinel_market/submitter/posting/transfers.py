@@ -1,7 +1,5 @@
 """Uploads a job's files to the coordinator, and downloads its checkpoint."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import deque

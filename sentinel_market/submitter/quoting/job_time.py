@@ -4,8 +4,6 @@ In a round, each worker takes its local steps and exchanges one update, and then
 figures for GPUs are calculated, and were never measured on a GPU. `lab.bench.quoted_time` compares them with CPU jobs.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

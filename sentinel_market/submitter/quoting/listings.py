@@ -3,8 +3,6 @@
 Nobody verifies a listing, so the rules keep a single false listing from setting the budget or the stake.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The part of a quote that opens a pool: its proposal, its duration, and the checks that backers can get the model."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final

@@ -3,8 +3,6 @@
 The planner applies fixed rules, because a user could not predict the result of a search over machines and settings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -4,8 +4,6 @@ All workers of a job get one price for a step: the step's time, which follows fr
 of an hour, and a quarter more. The verifier's price follows in the same way from its work. Amounts are in base units.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Makes a quote from a prepared run and the state of a network. A job that cannot run gets no quote."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Collection, Mapping

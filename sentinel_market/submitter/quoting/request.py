@@ -1,7 +1,5 @@
 """The input (`JobRequest`) and the output (`JobPlan`) of the planner, which chooses a job's machines and settings."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import cached_property
 

@@ -1,7 +1,5 @@
 """Writes the job file: its local steps, bits, checkpoints and timeouts. All functions keep what the options give."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The market's paragraphs in the summary of a quote. The trainer's `planning.summary` has the other paragraphs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

@@ -4,8 +4,6 @@ The figures assume that all slots are staffed and that nobody leaves. They leave
 come from the Hub.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Final

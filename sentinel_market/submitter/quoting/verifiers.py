@@ -1,7 +1,5 @@
 """Finds the candidates for a job's verifier. All functions are pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

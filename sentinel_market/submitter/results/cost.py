@@ -1,7 +1,5 @@
 """Split a job's cost into workers, verifier, gas and fees, for the quote and for the result."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A record on the chain names a manifest, which names each stage's blob and the we
 verified. The coordinator's client resumes a single blob, and `CheckpointDownload` keeps the finished ones.
 """
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Sequence

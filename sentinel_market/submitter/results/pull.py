@@ -1,7 +1,5 @@
 """Writes a job's result folder, with the model, its loss curve and a receipt."""
 
-from __future__ import annotations
-
 import logging
 import re
 import shlex

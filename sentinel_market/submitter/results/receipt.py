@@ -1,7 +1,5 @@
 """`receipt.json`, which ties a result to its job on the chain. `pull` writes it, and `verify` checks it."""
 
-from __future__ import annotations
-
 import operator
 from collections import Counter
 from collections.abc import Iterable

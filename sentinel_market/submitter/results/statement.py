@@ -1,7 +1,5 @@
 """A job's pay and verdict in its receipt, and their checks. Amounts are in base units."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field

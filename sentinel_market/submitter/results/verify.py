@@ -4,8 +4,6 @@ The trainer compares the files and the weights with `run.json`. This module comp
 the proofs and the books, and compares the receipt with the chain. Only the chain exposes a wholly forged folder.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A byte-level tokenizer that needs no download, for tiny models that start from random weights."""
 
-from __future__ import annotations
-
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 

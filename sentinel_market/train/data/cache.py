@@ -13,7 +13,7 @@ from contextlib import suppress
 from importlib.metadata import version
 from operator import attrgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from sentinel_market.engine import corpus
 from sentinel_market.train.data.loading.sources import DataSource
@@ -29,8 +29,6 @@ PAGE_BYTES: Final = 1 << 20
 _STAMP: Final = attrgetter("st_ino", "st_size", "st_mtime_ns", "st_ctime_ns")
 """These fields change with a file's content. Unlike the time of modification, `st_ctime_ns` cannot be set back."""
 
-_Result = TypeVar("_Result")
-
 
 class TokenCache:
     """Keeps the results of one source's calls of the tokenizer, in the folder from `find_folder`.
@@ -45,7 +43,7 @@ class TokenCache:
         self._unsaved: dict[str, bytes] = {}
         self._unsaved_bytes = 0
 
-    def call(self, function: Callable[..., _Result], *arguments: Any) -> _Result:
+    def call[Result](self, function: Callable[..., Result], *arguments: Any) -> Result:
         """Return `function(*arguments)`, which may depend only on the arguments and the tokenizer."""
         key = _digest(function.__name__, arguments)
         if key not in self._loaded:

@@ -1,7 +1,5 @@
 """The errors of the data pipeline, by scope: a row, a file, or the whole dataset."""
 
-from __future__ import annotations
-
 from sentinel_market.utils.errors import ConfigError
 
 

@@ -4,8 +4,6 @@ Nothing is random: the next group always comes from the source that is furthest 
 about one group, however long the rows of the sources are.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -4,12 +4,10 @@
 user's data, or one piece of a long text.
 """
 
-from __future__ import annotations
-
 import bisect
 import random
 from collections.abc import Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import numpy as np
 import torch
@@ -22,10 +20,8 @@ _USUAL_DOCUMENTS_PER_SEQUENCE: Final = 8
 # But its capacity is at least `seq_len` divided by this number, which limits the padding in the file.
 _MAX_PADDING_FACTOR: Final = 8
 
-_Item = TypeVar("_Item")
 
-
-def shuffled(items: Sequence[_Item], seed: int) -> list[_Item]:
+def shuffled[Item](items: Sequence[Item], seed: int) -> list[Item]:
     """Return the items in a random order, which depends only on the seed and their number."""
     return random.Random(seed).sample(items, len(items))
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, groupby
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from sentinel_market.engine.config.metrics import MAX_SOURCE_CURVES
 from sentinel_market.engine.corpus.sequences import IGNORED, Corpus, Sequences, mix_sequences
@@ -62,7 +62,7 @@ _MAX_PRETRAINING_SEQ_LEN: Final = 8192
 A configuration with a longer context describes a model that was extended after pretraining.
 """
 
-_Pack: TypeAlias = Callable[[list[DocumentGroup]], Sequences]
+type _Pack = Callable[[list[DocumentGroup]], Sequences]
 
 
 @dataclass(frozen=True)

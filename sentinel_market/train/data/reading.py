@@ -14,7 +14,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from sentinel_market.engine.config.spec import PPM
 from sentinel_market.train.data.cache import TokenCache, find_folder
@@ -70,8 +70,6 @@ _UNUSED_TEST_ROWS: Final = (
     "the column split says test, which stays unused; for `sentinel evaluate`, move these rows to a file of their own"
 )
 _OTHER_VALIDATION: Final = "pass other data or a fraction to --validation"
-
-_Row = TypeVar("_Row", EncodedRow, DocumentGroup)
 
 
 class Source:
@@ -296,7 +294,7 @@ def normalize_weights(weights: Sequence[float], num_sources: int) -> list[float]
     return [weight / math.fsum(weights) for weight in weights]
 
 
-def take_block(rows: Iterable[_Row], max_tokens: float) -> list[_Row]:
+def take_block[Row: (EncodedRow, DocumentGroup)](rows: Iterable[Row], max_tokens: float) -> list[Row]:
     """Return the next rows, up to and including the one that reaches `max_tokens`."""
     block = []
     num_tokens = 0
@@ -368,7 +366,7 @@ def _names_own_rows(validation: Data | None, source: DataSource, rows: list[Enco
 def _is_same_path(first: str, second: str) -> bool:
     try:
         return bool(first) and expand_path(first).samefile(expand_path(second))
-    except (OSError, ValueError):  # A pattern or a dataset of the hub is no file.
+    except OSError, ValueError:  # A pattern or a dataset of the hub is no file.
         return expand_path(first).absolute() == expand_path(second).absolute()
 
 

@@ -4,8 +4,6 @@ The steps of `data.prepare` fill one `DataReport`. It is then shown as sentences
 is *learned* if it has a loss, and is only *read* otherwise.
 """
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections import Counter

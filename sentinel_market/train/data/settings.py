@@ -1,7 +1,5 @@
 """The settings of `prepare`, grouped by the steps of the data pipeline that read them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

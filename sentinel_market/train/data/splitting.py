@@ -9,8 +9,6 @@ fingerprint. So the last fingerprint identifies a group, and the earlier ones sh
 Groups with the same prompt stay in one split too, unless it is a *shared prompt*; see `find_shared_prompts`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from collections.abc import Set as AbstractSet

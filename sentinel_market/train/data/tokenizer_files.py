@@ -4,8 +4,6 @@
 remote code, and some arguments are paths. So the copy has only listed files, settings and classes. See decision 0206.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

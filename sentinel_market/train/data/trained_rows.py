@@ -8,8 +8,6 @@ text from its beginning, so the smallest such number tells how many of the text'
 The file is compressed with zlib, whose checksum reveals damage.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections.abc import Iterable
@@ -78,7 +76,7 @@ class TrainedRows:
             try:
                 content = zlib.decompress(path.read_bytes())
                 parts.append(np.frombuffer(content, np.int64).reshape(-1, 2))
-            except (OSError, zlib.error):
+            except OSError, zlib.error:
                 self.missing.append(path)
         keys, num_omitted = np.concatenate(parts).T
         # The entries are sorted by key, and a key's smallest `num_omitted` comes first.

@@ -6,8 +6,6 @@ of *documents*, which are token ids with a loss mask.
 All lengths are in tokens. `max_seq_len` is the model's limit, and `name` is the data's name in error messages.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import replace

@@ -240,7 +240,7 @@ class TextGenerator:
             batch = [prompts[index] for index in indices]
             with _overflow_errors():
                 rows = model.generate(batch, limit, self._stop_tokens, temperature=temperature)
-            answers.update(zip(indices, map(self._read_completion, batch, rows), strict=True))
+            answers.update(zip(indices, map(self._read_completion, batch, rows, strict=True), strict=True))
             if advance:
                 advance(len(batch))
         del model

@@ -1,7 +1,5 @@
 """Uses a model without training it: `generate_text` answers a prompt, and `evaluate_model` measures it on a dataset."""
 
-from __future__ import annotations
-
 import heapq
 import math
 import random
@@ -171,7 +169,7 @@ class _Rows:
             source.name, files, column_map=column_map, encoder=generator.encoder, report=self.report
         )
 
-    def read(self) -> Generator[EncodedRow, None, None]:
+    def read(self) -> Generator[EncodedRow]:
         """Yield all rows, or a seeded sample of `metric_examples`. The report is complete when this ends or closes."""
         with closing(self._rows):
             for row in self._select():

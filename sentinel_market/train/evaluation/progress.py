@@ -1,12 +1,10 @@
 """The progress of a run or an evaluation, and the lines that report its changes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Final, TypeVar
+from typing import Final
 
 import click
 
@@ -15,7 +13,6 @@ from sentinel_market.engine.config.spec import TrainSpec
 from sentinel_market.train.output.record import RunSources, describe_coverage
 from sentinel_market.utils.text import escape_controls, format_duration
 
-P = TypeVar("P", bound="TrainProgress")
 _MAX_SILENT_SECONDS: Final = 30.0
 _MIN_ITEMS_PER_LINE: Final = 100
 
@@ -73,7 +70,7 @@ class TrainProgress:
         return line
 
 
-def add_metrics(
+def add_metrics[P: TrainProgress](
     progress: P,
     spec: TrainSpec,
     metrics: dict[int, StepMetrics],
@@ -171,7 +168,7 @@ class PaceEstimator:
         self._first_step: int | None = None
         self._first_time = 0.0
 
-    def add_pace(self, progress: P) -> P:
+    def add_pace[P: TrainProgress](self, progress: P) -> P:
         """Return the progress with `tokens_per_second` and `seconds_left`, as soon as they can be estimated."""
         if self._first_step is None:
             if progress.loss is not None:

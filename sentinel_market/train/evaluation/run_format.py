@@ -3,8 +3,6 @@
 Training on new data does not apply them, and gets a warning instead.
 """
 
-from __future__ import annotations
-
 import logging
 import shlex
 from collections.abc import Sequence

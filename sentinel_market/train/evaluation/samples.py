@@ -1,7 +1,5 @@
 """Chooses the validation prompts that are answered after a run, and checks `--metric` before it starts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

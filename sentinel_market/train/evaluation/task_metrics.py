@@ -3,8 +3,6 @@
 The answers are generated greedily when a run has finished. Start at `evaluate_result`.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections import Counter

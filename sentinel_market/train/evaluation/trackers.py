@@ -1,7 +1,5 @@
 """Sends a run's curves to TensorBoard or to Weights & Biases. This implements `--report-to`."""
 
-from __future__ import annotations
-
 import importlib.util
 import logging
 from collections.abc import Callable, Collection, Mapping

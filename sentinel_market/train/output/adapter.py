@@ -4,8 +4,6 @@ The adapter decides the run's rank, alpha, target modules and trainable tokens. 
 that the run trains, and become the run's first checkpoint. The adapter may be of a model's causal or multimodal class.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ The blobs are needed to continue training or to verify the result, but not by `t
 only the weights of a stage, which the manifest names too. Continuing it needs the optimizer state as well.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final

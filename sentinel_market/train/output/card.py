@@ -1,7 +1,5 @@
 """Writes a result's model card, a `README.md` in the format of the Hugging Face Hub, from its record."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import suppress

@@ -8,8 +8,6 @@ But llama.cpp needs only the name of the pre-tokenizer, which `name_pre_tokenize
 This depends on private methods of the converter, which `tests/integration/services/test_gguf.py` runs.
 """
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Mapping
@@ -73,7 +71,7 @@ def _set_vocabulary(model: Any, pre_tokenizer: str) -> None:
     model._set_vocab_llama_hf = model._set_vocab_gpt2
     try:
         type(model).set_vocab(model)
-    except (NotImplementedError, FileNotFoundError, ValueError):  # The hash is unknown, or tokenizer.model is missing.
+    except NotImplementedError, FileNotFoundError, ValueError:  # The hash is unknown, or tokenizer.model is missing.
         if not pre_tokenizer:
             sys.exit(UNKNOWN_TOKENIZER)
         # These two are defaults, which the tokenizer's own start token and merges replace.

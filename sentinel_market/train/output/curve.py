@@ -4,8 +4,6 @@ Steps are numbered as in the terminal: the first step from the base model is ste
 measured after that step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from sentinel_market.engine.config.metrics import StepMetrics, ValidationPoint, perplexity

@@ -130,7 +130,7 @@ def make_modelfile(tokenizer: PreTrainedTokenizerBase, *, chat: bool) -> str:
     encoder = Encoder(tokenizer)
     try:
         lines.append(f'TEMPLATE """{_translate_template(encoder)}"""')
-    except (DropRowError, RefuseDataError, ValueError):
+    except DropRowError, RefuseDataError, ValueError:
         raise ConfigError(
             "the chat template does not write each message once, so Ollama cannot follow it; "
             "use `sentinel model merge`, and run the converter of llama.cpp on that folder"
@@ -161,7 +161,7 @@ def _translate_template(encoder: Encoder) -> str:
     _, before_answer, after_answer, _ = split_prompt(user, assistant, user)
     try:
         before_system, after_system, _ = split_prompt(Message("system", _CONTENT), user)
-    except (DropRowError, RefuseDataError, ValueError):
+    except DropRowError, RefuseDataError, ValueError:
         pass  # The model knows no system messages.
     else:
         opening = "{{ if .System }}" + before_system + "{{ .System }}" + after_system + "{{ else }}" + opening

@@ -3,8 +3,6 @@
 The output is a new result folder with the full model and its own record, so it can be verified like the original.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from dataclasses import replace

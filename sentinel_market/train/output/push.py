@@ -3,8 +3,6 @@
 Only the model is uploaded, because the record has local paths and the other files may contain training data.
 """
 
-from __future__ import annotations
-
 from http import HTTPStatus
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """`run.json`, the record of a result: its spec, its losses and metrics, and the digest of each file."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import operator
@@ -9,7 +7,7 @@ import shlex
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Annotated, Any, Final, Literal, TypeVar
+from typing import Annotated, Any, Final, Literal
 
 from blake3 import blake3
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
@@ -46,7 +44,6 @@ _OLD_TRAINING_FIELDS: Final = (
     "scale_rewards",
     "mask_truncated_completions",
 )
-_Model = TypeVar("_Model", bound=BaseModel)
 WeightType = Literal["float32", "bfloat16", "float16"]
 
 
@@ -275,7 +272,7 @@ def usage_hint(folder: Path) -> str:
     return f'Try it: sentinel generate {shlex.quote(str(folder))} "your prompt"'
 
 
-def parse_result_file(path: Path, model: type[_Model]) -> _Model:
+def parse_result_file[Model: BaseModel](path: Path, model: type[Model]) -> Model:
     """Parse an untrusted JSON file of a result. Raises ConfigError."""
     return _validate(path, _read_json(path), model)
 
@@ -377,7 +374,7 @@ def _read_json(path: Path) -> Any:
         raise _make_damage_error(path, str(error)) from None
 
 
-def _validate(path: Path, content: object, model: type[_Model]) -> _Model:
+def _validate[Model: BaseModel](path: Path, content: object, model: type[Model]) -> Model:
     try:
         return model.model_validate_json(json.dumps(content))  # The strict sections accept their types only from JSON.
     except ValidationError as error:

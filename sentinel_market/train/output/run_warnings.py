@@ -6,8 +6,6 @@ A model card is public, so no warning has a path, a row of the data, or the text
 A result also keeps `RunSources.warnings`, which are about its data and its starting weights.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final
 

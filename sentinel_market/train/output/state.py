@@ -10,8 +10,6 @@
 The folder may come from a stranger. So it must have no links, and no path or code is ever taken from it.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil
@@ -144,14 +142,14 @@ class RunFolder:
             raise self._damage_error()
         try:
             return RunState.model_validate_json(self._state_file.read_bytes())
-        except (ValidationError, SpecError):
+        except ValidationError, SpecError:
             raise self._damage_error() from None
 
     def read_blobs(self, spec: TrainSpec, checkpoint: str) -> list[Blob]:
         """Return the blobs of a saved checkpoint, with the manifest last. Raises ConfigError if one is damaged."""
         try:
             return read_checkpoint_blobs(self._state_folder, spec, checkpoint)
-        except (ConfigError, MalformedError):
+        except ConfigError, MalformedError:
             raise self._damage_error() from None
 
     def save(self, state: RunState, new_blobs: Sequence[Blob] = ()) -> None:

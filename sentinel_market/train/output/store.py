@@ -1,7 +1,5 @@
 """The home folder's copies of tokenized data, with which a run is continued after its dataset has moved."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -40,7 +38,7 @@ class RunStore:
         """Return the sources of a run, or None if it was not started on this machine."""
         try:
             return _SOURCE.validate_json(self._source_file(spec).read_bytes())
-        except (FileNotFoundError, ValidationError):
+        except FileNotFoundError, ValidationError:
             return None
 
     def _source_file(self, spec: TrainSpec) -> Path:

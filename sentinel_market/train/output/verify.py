@@ -1,7 +1,5 @@
 """Checks a result's files against `run.json`, and its weights against the checkpoint that the record names."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
@@ -148,7 +146,7 @@ def _compare_settings(path: Path, expected: Mapping[str, Any], folder_key: str =
     """Yield the settings of a JSON file that differ. The value of `folder_key` may be any absolute path."""
     try:
         settings = dict(json.loads(path.read_bytes()))
-    except (OSError, ValueError, TypeError, RecursionError):
+    except OSError, ValueError, TypeError, RecursionError:
         yield f"{path.name} cannot be read"
         return
     for key in sorted({*settings, *expected}, key=str):

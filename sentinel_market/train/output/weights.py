@@ -5,8 +5,6 @@ into named tensors, and writes them as a LoRA adapter or as a full model. The te
 `verify` can compute them again and compare.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

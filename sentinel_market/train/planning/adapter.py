@@ -1,7 +1,5 @@
 """Plans a run that starts from an adapter: its LoRA settings and its first checkpoint."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

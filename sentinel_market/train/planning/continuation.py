@@ -7,8 +7,6 @@ budget. Such a stage of training has nothing to do with a pipeline stage.
 Each option's `inherit` says whether the new run keeps the earlier value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, is_dataclass, replace

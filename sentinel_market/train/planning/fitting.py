@@ -1,11 +1,8 @@
 """Fits a run to a machine's memory, by smaller microbatches and by layer streaming."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from typing import TypeVar
 
 from sentinel_market.engine.config.spec import MAX_BATCH_SIZE, ComputeClass, ParallelismSection, TrainSpec
 from sentinel_market.estimates.hardware import Hardware
@@ -16,8 +13,6 @@ from sentinel_market.train.planning.hyperparameters import choose_microbatch_siz
 from sentinel_market.train.planning.plan import TrainRequest
 from sentinel_market.utils.errors import Obstacle
 from sentinel_market.utils.text import format_gigabytes
-
-S = TypeVar("S", bound=TrainSpec)
 
 
 def draft_workload(request: TrainRequest, compute_class: ComputeClass, hardware: Hardware) -> Workload:
@@ -35,7 +30,7 @@ def draft_workload(request: TrainRequest, compute_class: ComputeClass, hardware:
     )
 
 
-def draft_specs(
+def draft_specs[S: TrainSpec](
     workload: Workload,
     options: TrainOptions,
     *,

@@ -3,8 +3,6 @@
 All functions are pure, and keep each value that the options give. Only the steps are rounded up to whole updates.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import fields, replace
 from typing import Final

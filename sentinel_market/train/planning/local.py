@@ -1,7 +1,5 @@
 """Plans a run for this machine."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

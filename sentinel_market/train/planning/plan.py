@@ -1,7 +1,5 @@
 """The inputs and the output of the planner."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field, replace
 from pathlib import Path

@@ -1,10 +1,8 @@
 """The parts of planning that do not depend on the machine: checking the model, and tokenizing the data."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from sentinel_market.engine.config.fields import get_options
 from sentinel_market.engine.config.spec import DataSection, ModelSection, StartSection, TrainSpec
@@ -28,8 +26,6 @@ from sentinel_market.train.planning.targets import check_all_linear, with_target
 from sentinel_market.train.planning.tokens import check_frozen_tokens, choose_trainable_tokens, find_untrained_tokens
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, InsufficientMemoryError
-
-Spec = TypeVar("Spec", bound=TrainSpec)
 
 
 def prepare_run(
@@ -197,7 +193,7 @@ def complete_plan(run: PreparedRun, spec: TrainSpec) -> TrainPlan:
     return TrainPlan(**vars(replace(run, warnings=tuple(warnings))), spec=spec, answer_bytes=answer_bytes)
 
 
-def with_base_digest(spec: Spec, source: RunSources) -> Spec:
+def with_base_digest[Spec: TrainSpec](spec: Spec, source: RunSources) -> Spec:
     """Return the spec with its model's digest. This copies a model in a local folder into the store."""
     if spec.model.digest != PENDING_DIGEST:
         return spec

@@ -1,7 +1,5 @@
 """Finds the interrupted run that a repeated command resumes, and plans it with the hyperparameters that it had."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Writes the summary of a plan. It is a plain string, so it reads the same in a terminal, a notebook and a log."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Resolves the option `target_modules`, in which `all-linear` stands for several modules, as it does in `peft`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """The model of `--offline`: a Llama of 0.2 million parameters that reads bytes and starts from random weights."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """`sentinel join` on a network whose coordinator is behind a real nginx."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`sentinel fleet` at home, and `sentinel join` with one of its hot keys on a rented machine."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path

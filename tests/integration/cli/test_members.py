@@ -1,7 +1,5 @@
 """The commands of a shared network's members, against a real chain and a coordinator with TLS."""
 
-from __future__ import annotations
-
 import errno
 import os
 import select

@@ -1,7 +1,5 @@
 """`network` against real chains."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import subprocess

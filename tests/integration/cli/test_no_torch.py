@@ -1,7 +1,5 @@
 """Commands that compute nothing run without importing torch, which takes seconds and hundreds of megabytes."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """What only a whole process of `sentinel` shows."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The owner lists, releases and returns the pay that a job's verifier has left."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

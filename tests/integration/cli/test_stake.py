@@ -1,7 +1,5 @@
 """`stake`, `status` and `key rotate` against a real chain."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A user's own files have the names of our packages, or of libraries."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A job on a real chain with all its parties, and messages for it."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Who may read and write what."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from concurrent.futures import ThreadPoolExecutor

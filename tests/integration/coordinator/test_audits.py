@@ -1,7 +1,5 @@
 """The proofs that the coordinator takes, and its count of audits on the page and in the metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

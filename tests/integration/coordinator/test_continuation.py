@@ -1,7 +1,5 @@
 """The coordinator copies a job's starting checkpoint from an earlier job. Digests are public, so it checks who asks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

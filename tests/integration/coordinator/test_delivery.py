@@ -1,7 +1,5 @@
 """Payment comes before delivery: each kind of blob against each role, before and after the record that pays it."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Listings, open jobs and speed tests, as honest and as hostile callers use them."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """Test tokens and gas from the coordinator."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What a party reads of a job: the messages of its topic, and the chain when the job has changed."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path

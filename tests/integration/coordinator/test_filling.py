@@ -1,7 +1,5 @@
 """Filling the coordinator: a job stores only what its fee pays for, and little before it has paid."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Fifty workers behind one address, with the coordinator's default limits."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The gas for which fees are set, against real records of other shapes than tests/vectors/gas.json has."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

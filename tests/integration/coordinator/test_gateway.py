@@ -1,7 +1,5 @@
 """The coordinator's port: TLS, addresses, limits on connections and requests, health and metrics."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import ipaddress

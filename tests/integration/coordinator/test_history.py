@@ -1,7 +1,5 @@
 """The event index agrees with the chain. `tests/integration/services` runs these tests on PostgreSQL."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing

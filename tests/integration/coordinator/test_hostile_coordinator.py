@@ -1,7 +1,5 @@
 """The client against a server that answers with whatever bytes a test chooses."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import itertools

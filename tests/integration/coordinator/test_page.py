@@ -1,7 +1,5 @@
 """The JSON of the public page."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The JSON of the public page for open runs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The client against a hostile coordinator that redirects its downloads, and a hostile store."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterable, Iterator
 

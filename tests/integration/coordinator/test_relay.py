@@ -1,7 +1,5 @@
 """The relay over HTTP: permissions, races, long polls and cleanup. `test_in_memory.py` has what its twin shares."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

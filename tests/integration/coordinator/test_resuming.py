@@ -1,7 +1,5 @@
 """Transfers that are cut, killed, damaged or abandoned, and parts that are hostile."""
 
-from __future__ import annotations
-
 import logging
 import os
 import pickle

@@ -1,7 +1,5 @@
 """What is deleted after a record, after a later checkpoint, after a day, after 7 days and after 30 days."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import AsyncMock
 

@@ -1,7 +1,5 @@
 """The delivery, the retention and the page of a job with several replicas. The test signs every message itself."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 from typing import Any

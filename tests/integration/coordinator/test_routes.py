@@ -1,7 +1,5 @@
 """Every route of the coordinator against every role, and against requests generated from its OpenAPI schema."""
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import json

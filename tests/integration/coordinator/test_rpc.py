@@ -1,7 +1,5 @@
 """The chain through the coordinator."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Held pay at the coordinator: what the verifier can always send, what is kept for it, and what the page shows."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 from dataclasses import asdict, replace

@@ -1,7 +1,5 @@
 """No final refusal rests on a cached read of the chain."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

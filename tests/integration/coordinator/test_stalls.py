@@ -1,7 +1,5 @@
 """A stalled job on the page, in the metrics and in the commands, and the health of a chain that stands still."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Statuses and presence. `test_routes.py` has the roles that may write and read them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace

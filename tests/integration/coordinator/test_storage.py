@@ -1,7 +1,5 @@
 """The feed and the blobs: order, limits, hostile bodies, restarts and the loss of storage."""
 
-from __future__ import annotations
-
 import secrets
 import socket
 import subprocess

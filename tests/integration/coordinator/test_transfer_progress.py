@@ -1,7 +1,5 @@
 """Long uploads and downloads show their progress."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

@@ -1,7 +1,5 @@
 """Several ranks over gloo against one process. FSDP2 gives the same bits, and tensor parallelism repeats its own."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import replace

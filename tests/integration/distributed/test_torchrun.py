@@ -1,7 +1,5 @@
 """A worker of two ranks that torchrun has started, in live jobs in which every step is audited."""
 
-from __future__ import annotations
-
 import os
 import pty
 import signal

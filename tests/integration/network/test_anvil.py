@@ -1,7 +1,5 @@
 """What the shared network's test chain keeps, and whom the test chains obey."""
 
-from __future__ import annotations
-
 import errno
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The first start of a network on a chain that it does not run itself."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

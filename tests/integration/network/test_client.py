@@ -1,7 +1,5 @@
 """Connecting, refusals, and the cost of polling."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path

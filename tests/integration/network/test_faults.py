@@ -1,7 +1,5 @@
 """A real chain behind an endpoint that answers wrongly, with crashes, rising fees and replaced blocks."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

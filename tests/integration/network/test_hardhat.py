@@ -1,7 +1,5 @@
 """A network on Hardhat is temporary."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The whole path of money through the Python client."""
 
-from __future__ import annotations
-
 import secrets
 
 import pytest

@@ -1,7 +1,5 @@
 """Child processes end with their parent, and a local node that cannot start says why."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """A malformed answer leads to another try or to the next endpoint, and no message shows an API key."""
 
-from __future__ import annotations
-
 import gzip
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A program's view of a job follows the chain."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """The Python client and the Pools contract agree on when and how a pool continues."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import Mock
 

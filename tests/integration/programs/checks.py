@@ -1,7 +1,5 @@
 """What must hold after any job, whatever has happened in it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """A market and a tiny model for each test, and fixtures that shorten the waits of the programs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import Mock

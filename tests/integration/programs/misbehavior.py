@@ -1,7 +1,5 @@
 """Workers and links that misbehave."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from dataclasses import replace

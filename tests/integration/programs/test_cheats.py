@@ -1,7 +1,5 @@
 """Workers and verifiers that lie. No false update is paid, only a cheat is slashed, and the job goes on."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

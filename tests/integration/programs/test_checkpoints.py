@@ -1,7 +1,5 @@
 """Every recorded step can be rebuilt while the coordinator deletes the history behind the uploaded checkpoints."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

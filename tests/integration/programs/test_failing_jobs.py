@@ -1,7 +1,5 @@
 """A job raises, crashes, hangs or exhausts memory. No worker or verifier ends, and the next job runs."""
 
-from __future__ import annotations
-
 import json
 import os
 from dataclasses import replace

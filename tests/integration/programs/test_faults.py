@@ -1,7 +1,5 @@
 """The verifier, the coordinator and the chain fail. The job ends with exact weights, and each step is paid once."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A submitter attacks the workers and verifiers who serve it, alone or with an admitted verifier."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

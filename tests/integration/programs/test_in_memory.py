@@ -1,7 +1,5 @@
 """The chain and the coordinator in memory, on which decisions are tested, behave like the real ones."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """No job stands still in silence: workers gather, absent parties are replaced, and everybody is told why."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

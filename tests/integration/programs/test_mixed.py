@@ -1,7 +1,5 @@
 """A live job whose workers have two native classes, of which the verifier has one."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Submitters and workers attack the stake, the time and the models of others."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The owner of a machine pauses it, and limits its hours and its bandwidth. None of that costs a deposit."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import replace
 from datetime import datetime

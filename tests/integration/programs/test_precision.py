@@ -1,7 +1,5 @@
 """A live job in bf16, on a pipeline with a middle stage."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

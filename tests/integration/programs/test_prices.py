@@ -1,7 +1,5 @@
 """Workers and verifiers choose their jobs, say that they are online, and are quiet while they wait."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from pathlib import Path

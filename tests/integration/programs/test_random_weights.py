@@ -1,7 +1,5 @@
 """Full training of a model that has no weights yet."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

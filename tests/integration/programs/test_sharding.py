@@ -1,7 +1,5 @@
 """Pipelines whose workers have two ranks each. Every update is replayed before its record."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

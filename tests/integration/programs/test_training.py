@@ -1,7 +1,5 @@
 """Honest jobs from the claim of a slot to the payout."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

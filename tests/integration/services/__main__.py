@@ -1,7 +1,5 @@
 """Run the tests whose servers are installed, and name the servers that are missing. Arguments go to pytest."""
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import subprocess

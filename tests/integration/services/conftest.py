@@ -1,7 +1,5 @@
 """The servers that all tests of a run share. Each starts when the first test needs it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The Prometheus alert rules in deploy/."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The public page in Chromium, on a network with the real programs. The screenshots stay in the test's folder."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

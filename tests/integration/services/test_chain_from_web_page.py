@@ -1,7 +1,5 @@
 """A real browser attacks the test chains from a web page."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A job on what the Dockerfile and compose.yaml describe. Their commands run as plain processes, without Docker."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import json
 import re

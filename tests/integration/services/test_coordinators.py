@@ -1,7 +1,5 @@
 """Several coordinators on one database and one bucket, and the mistakes in naming those."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

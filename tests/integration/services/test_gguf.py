@@ -1,7 +1,5 @@
 """Results in llama.cpp and Ollama, converted by llama.cpp's own script."""
 
-from __future__ import annotations
-
 import copy
 import json
 import os

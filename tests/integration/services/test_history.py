@@ -1,7 +1,5 @@
 """Runs the tests of the event index on PostgreSQL."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.coordinator.test_history import (  # noqa: F401

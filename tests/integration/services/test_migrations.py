@@ -1,7 +1,5 @@
 """Runs the tests of the migrations on PostgreSQL."""
 
-from __future__ import annotations
-
 import pytest
 
 from testbed.servers import Postgres

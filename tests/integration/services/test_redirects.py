@@ -1,7 +1,5 @@
 """A coordinator on SeaweedFS redirects all large downloads."""
 
-from __future__ import annotations
-
 import http.client
 import secrets
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The relay on Valkey: all tests of the relay in memory once more, several coordinators, and failures of Valkey."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing

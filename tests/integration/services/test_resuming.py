@@ -1,7 +1,5 @@
 """Resumed transfers on PostgreSQL and S3."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The S3 store on SeaweedFS, without a coordinator."""
 
-from __future__ import annotations
-
 import secrets
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs the test of the slots' times on PostgreSQL, because their sum is written in plain SQL."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """A backer in Chromium, with the wallet of wallet.mjs and a Hardhat node."""
 
-from __future__ import annotations
-
 import secrets
 from pathlib import Path
 

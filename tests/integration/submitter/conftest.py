@@ -1,7 +1,5 @@
 """A market and a tiny base with a tokenizer."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The client and its commands on a real chain and coordinator. Most jobs get no worker; whole runs are in tests/e2e."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Which checkpoint a continued job starts from, and how that checkpoint reaches the new job. Records are scripted."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 from unittest.mock import AsyncMock, Mock

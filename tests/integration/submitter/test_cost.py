@@ -1,7 +1,5 @@
 """The split of a job's cost, against the balances on a real chain."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A result has only the weights, and gets its optimizer state when it is continued. Records are scripted."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from unittest.mock import Mock, patch

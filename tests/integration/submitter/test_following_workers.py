@@ -1,7 +1,5 @@
 """A real worker follows a pool's run to its successor, with the state that it has kept."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """A history against parties that lie and a coordinator that forgets. The test signs every message itself."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

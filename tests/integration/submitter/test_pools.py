@@ -1,7 +1,5 @@
 """Open runs on a real chain and coordinator: the organizer's and the backers' commands, and a backer's rights."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Results of jobs that the real programs have run."""
 
-from __future__ import annotations
-
 import csv
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a submitter gets from a job whose pay is held. The chain is real, and the settlements are scripted."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import replace

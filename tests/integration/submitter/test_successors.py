@@ -1,7 +1,5 @@
 """Pools whose job ends early: the commands of the organizer, the owner and the backers, and whole continued runs."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 operator, verifier-1, verifier-2, the test -- lan -- uplink -- internet -- verifier-3, the workers, the submitter
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,14 +1,12 @@
 """A network on machines that can fail, started with the commands of the guides."""
 
-from __future__ import annotations
-
 import json
 import re
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.connect import connect_coordinator
@@ -22,7 +20,6 @@ from tests.support.chaos.machines import VERIFIERS, WORKERS, Machine, build_mach
 from tests.support.chaos.schedule import CONTACT_SECONDS
 from tests.support.command_line import PASSWORD
 
-T = TypeVar("T")
 SERVICES: Final = ("operator", *VERIFIERS, *WORKERS)
 """These machines run one program for good, which has the machine's name."""
 VACANCY: Final = re.compile(r"Waiting for (a worker|workers in \d+ of \d+ pipeline stages), so far")
@@ -30,7 +27,7 @@ VACANCY: Final = re.compile(r"Waiting for (a worker|workers in \d+ of \d+ pipeli
 _PATIENCE_SECONDS: Final = 300
 
 
-def wait_for(condition: Callable[[], T | None], description: str) -> T:
+def wait_for[T](condition: Callable[[], T | None], description: str) -> T:
     """Return the first true result. An unreachable coordinator or chain counts as a false one."""
     deadline = time.monotonic() + _PATIENCE_SECONDS
     while True:

@@ -1,7 +1,5 @@
 """The module of the campaign's fork server. Like the lab's, it saves each program the import of torch."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import tempfile

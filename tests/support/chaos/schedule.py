@@ -1,7 +1,5 @@
 """The jobs of the campaign, and the disturbances that a seed gives to each."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from itertools import product

@@ -1,7 +1,5 @@
 """Rules that hold for all commands."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

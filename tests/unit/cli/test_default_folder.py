@@ -1,7 +1,5 @@
 """A continued run is written beside the earlier result."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`sentinel doctor --device` needs no network, no download and no key."""
 
-from __future__ import annotations
-
 import getpass
 import json
 from collections import Counter

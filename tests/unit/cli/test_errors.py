@@ -1,7 +1,5 @@
 """Every error becomes one message and a documented exit code."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The mistakes that `sentinel join` finds on a rented machine before it uses the network."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The help is whole and true, and a wrong name is answered with the right one."""
 
-from __future__ import annotations
-
 import click
 import pytest
 

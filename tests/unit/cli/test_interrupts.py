@@ -1,7 +1,5 @@
 """Ctrl-C ends a command, whenever it arrives."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

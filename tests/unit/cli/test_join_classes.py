@@ -1,7 +1,5 @@
 """`join` tells a machine in which compute classes it can work."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """`sentinel key`, as far as it needs no network."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """All wrong options of a call are named at once, and before torch is imported."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

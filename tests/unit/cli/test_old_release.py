@@ -1,7 +1,5 @@
 """The receipt and the stored job of release 0.29 get one sentence, and do not disturb newer jobs."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Tables, amounts and JSON as the commands print them."""
 
-from __future__ import annotations
-
 from http import HTTPStatus
 from unittest.mock import MagicMock, Mock
 

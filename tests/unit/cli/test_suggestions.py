@@ -1,7 +1,5 @@
 """A flag of another trainer gets advice that fits the command."""
 
-from __future__ import annotations
-
 import click
 import pytest
 

@@ -1,7 +1,5 @@
 """A regular expression on which the tokenizers library panics ends each command with one sentence, and nothing else."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

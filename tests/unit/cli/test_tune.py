@@ -1,7 +1,5 @@
 """`sentinel tune` up to the question "Start?". It needs no network and no key."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

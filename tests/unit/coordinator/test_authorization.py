@@ -1,7 +1,5 @@
 """The refusals that depend on a rare state of the chain. `tests/integration/coordinator` has the usual ones."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock, create_autospec
 

@@ -1,7 +1,5 @@
 """The queries of the coordinator, on SQLite."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import closing
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The checkpoint that the page names before a job's first failed pay period."""
 
-from __future__ import annotations
-
 import pytest
 
 from sentinel_market.coordinator.page.views.doubts import find_last_kept, select_trusted

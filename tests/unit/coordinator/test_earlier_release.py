@@ -1,7 +1,5 @@
 """A coordinator that starts on the database of release 0.29, whose messages have fields that this release lacks."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The plot of a metric of the EMA check."""
 
-from __future__ import annotations
-
 import pytest
 
 from sentinel_market.coordinator.page.views.case import build_ema_view

@@ -1,7 +1,5 @@
 """The addresses of clients, and the rate limiter."""
 
-from __future__ import annotations
-
 from ipaddress import ip_network
 
 import pytest

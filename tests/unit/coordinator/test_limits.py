@@ -1,7 +1,5 @@
 """The limits leave room for all that honest parties send."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The revisions lead to the schema of `tables.py`, and keep the data. `tests/integration/services` adds PostgreSQL."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Where the page of a run sends a backer: to a node, and to the published model."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

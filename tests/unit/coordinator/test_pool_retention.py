@@ -1,7 +1,5 @@
 """A pool's jobs are kept for as long as a successor needs them."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock, Mock
 

@@ -1,7 +1,5 @@
 """The relay's store and its limits. `tests/integration/services/test_relay.py` repeats the store's tests on Valkey."""
 
-from __future__ import annotations
-
 import contextlib
 import tracemalloc
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The steps that the page counts as replayed."""
 
-from __future__ import annotations
-
 from sentinel_market.protocol.history import Round
 from sentinel_market.protocol.market import Work
 from sentinel_market.protocol.messages import sign_message

@@ -1,7 +1,5 @@
 """The coordinator tells the kinds of tensor files apart without torch."""
 
-from __future__ import annotations
-
 import safetensors.torch
 import torch
 

@@ -1,7 +1,5 @@
 """The relay passes on only parameters of the exact shapes that our chain client sends."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The wheel that a coordinator serves, and the line that installs it."""
 
-from __future__ import annotations
-
 import io
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """Synthetic tensors, and a detector that has warmed up on them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

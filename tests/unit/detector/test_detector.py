@@ -1,7 +1,5 @@
 """The detector's rules: warm-up, flags, strikes, taints, hostile tensors and its state."""
 
-from __future__ import annotations
-
 import io
 import math
 import subprocess

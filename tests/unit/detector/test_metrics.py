@@ -1,7 +1,5 @@
 """The formulas of the metrics and thresholds, and the lie that each of our own metrics is for."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The script of docs/detector.md does what the page says."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

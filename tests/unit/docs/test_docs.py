@@ -1,7 +1,5 @@
 """The documentation is tested: what it names exists, and what exists is named."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """The code of docs/trl.md continues a result in TRL, in its prompt format, and with the result as the reference."""
 
-from __future__ import annotations
-
 import math
 import re
 from pathlib import Path

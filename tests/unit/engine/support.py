@@ -1,7 +1,5 @@
 """A replica that takes single steps with AdamW, for the tests of a batch's passes and their gradient."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The estimates of GPU memory are above the peak on the simulated device, for layers of true width."""
 
-from __future__ import annotations
-
 import gc
 from dataclasses import replace
 from typing import Any, Final

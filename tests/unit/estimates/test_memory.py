@@ -1,7 +1,5 @@
 """The estimates of memory follow the model, and are not below what a pass really keeps."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The speed that a GPU lists."""
 
-from __future__ import annotations
-
 import pytest
 
 from lab.harness.step_count import count_delivered_flops, count_listed_flops

@@ -1,7 +1,5 @@
 """Every attack of the laboratory fails its audit, and no cheat gains from the draw."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Benchmarks and soak tests run rarely. These tests notice when a change to the product breaks their imports."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 from pathlib import Path

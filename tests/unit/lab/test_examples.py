@@ -1,7 +1,5 @@
 """The parts of `examples/` that need no network. tests/e2e/test_examples.py runs the examples themselves."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`make demo-run` checks its own claims. Each of them can fail."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A few rounds of the paper's experiment, with the real verifier and judge."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

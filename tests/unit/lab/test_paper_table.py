@@ -1,7 +1,5 @@
 """The mesh behind the paper's table trains a true Llama, and the table counts its bans correctly."""
 
-from __future__ import annotations
-
 import copy
 import re
 from collections import Counter

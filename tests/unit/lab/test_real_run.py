@@ -1,7 +1,5 @@
 """The inputs, the checks and the figure of `make real-run`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

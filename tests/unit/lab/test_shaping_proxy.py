@@ -1,7 +1,5 @@
 """The proxy with which benchmarks imitate a home link."""
 
-from __future__ import annotations
-
 import socket
 import time
 

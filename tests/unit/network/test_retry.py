@@ -1,7 +1,5 @@
 """A long-running program says why it does not work, and does not flood its log."""
 
-from __future__ import annotations
-
 import logging
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Signals that stop a worker or a verifier."""
 
-from __future__ import annotations
-
 import logging
 import os
 import pty

@@ -1,7 +1,5 @@
 """Job files and chain states that need no model and no chain."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from sentinel_market.engine.config.spec import (

@@ -1,7 +1,5 @@
 """When held pay is expected, and why it is late."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The rule by which a swarm's worker is asked to leave."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """A job's cost, as the chain charges it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tests.unit.protocol.support import make_job, make_spec

@@ -1,7 +1,5 @@
 """The readers of strangers' JSON give either the value that was written or one clear error."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from dataclasses import replace

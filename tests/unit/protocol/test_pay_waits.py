@@ -1,7 +1,5 @@
 """A job's pay periods, and what they cost in waits, fees, disk and time limits."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """What a backer is told before a pledge."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """The plan of a round, and the record with which the verifier ends it."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

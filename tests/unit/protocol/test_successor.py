@@ -1,7 +1,5 @@
 """A successor is the same run: its schedule and its data go on, and only its length and its rate change."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

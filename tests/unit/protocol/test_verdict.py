@@ -1,7 +1,5 @@
 """The verdict on a run of several jobs, and the warnings beside a verdict."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from sentinel_market.protocol.settlement import Payroll, StepTotals

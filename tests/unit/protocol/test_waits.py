@@ -1,7 +1,5 @@
 """Each wait names who is awaited, and a job that trains has none."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The checks with which workers and verifiers accept a job, applied to a plan."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock, patch
 
 from sentinel_market.node.machine.policy import JobPolicy

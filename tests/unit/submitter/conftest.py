@@ -1,7 +1,5 @@
 """Fixtures for the tests of the quote."""
 
-from __future__ import annotations
-
 import json
 from copy import deepcopy
 from typing import Any

@@ -1,7 +1,5 @@
 """Data and models for the tests of the submitter's library."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

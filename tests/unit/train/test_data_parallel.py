@@ -1,7 +1,5 @@
 """A local run on several devices, which are processes on the CPU here."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A local run with its optimizer on the simulated GPU, which rounds in the worst way that is allowed."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager

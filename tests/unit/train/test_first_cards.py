@@ -4,8 +4,6 @@
 in the test of the Colab notebook.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final

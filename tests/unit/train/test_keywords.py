@@ -1,7 +1,5 @@
 """The errors that a caller in Python gets."""
 
-from __future__ import annotations
-
 import inspect
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The task metrics give exact scores for any text, and a wrong metric gets a sentence."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

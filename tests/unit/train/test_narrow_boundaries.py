@@ -1,7 +1,5 @@
 """Pretraining with `--boundary-channels`, and what can be done with its result."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

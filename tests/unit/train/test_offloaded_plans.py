@@ -1,7 +1,5 @@
 """The plans of local steps that stream their trained layers, against traces at true width on the simulated device."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The specified AdamW against torch's, and its indifference to threads."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """An option is declared once, and its validation, flag, help and inheritance follow from that."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, fields
 from pathlib import Path

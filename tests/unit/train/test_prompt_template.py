@@ -1,7 +1,5 @@
 """A run's `--prompt` is shown to whoever uses its result, and is never dropped in silence."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A run's progress is a bar on a terminal and plain lines in a pipe. A stranger's text is never markup."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

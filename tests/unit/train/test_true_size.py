@@ -3,8 +3,6 @@
 They stay within the memory that the plan states. `pytest -m "" -s` on this file prints the figures of every case.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A run in this process, and its result folder."""
 
-from __future__ import annotations
-
 import csv
 import json
 import os

@@ -1,7 +1,5 @@
 """A program imports torch once for itself and its children, unless that would hand them its password."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

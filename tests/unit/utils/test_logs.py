@@ -1,7 +1,5 @@
 """The format of the programs' logs."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Atomic writes, the messages for disk errors, and the free memory of a container."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """Large blobs and tensors, which are maps of files."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """A wrong version of a pinned package, and a broken package beside ours, are each named with the cure."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A deep JSON of a stranger is an error, and never the end of a process."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Supervised programs end with their supervisor."""
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress

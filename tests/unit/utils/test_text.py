@@ -1,7 +1,5 @@
 """Untrusted text in messages."""
 
-from __future__ import annotations
-
 from sentinel_market.utils.text import shorten
 
 

@@ -1,7 +1,5 @@
 """A job whose qualifying steps the tests of verification sign, change and replay."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Honest work passes its audit whatever its inputs are, and one wrong bit does not."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

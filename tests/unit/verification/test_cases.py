@@ -1,7 +1,5 @@
 """Cases follow from a job's feed and the court's slashes, and forged signatures do not count."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """No worker can predict the draw of audits. `test_periods.py` tests its probabilities."""
 
-from __future__ import annotations
-
 import pytest
 
 from sentinel_market.verification.draw import replaces_kept

@@ -1,7 +1,5 @@
 """The sentences that the terminal and the web page show for a job's events."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 from sentinel_market.protocol.causes import Trigger

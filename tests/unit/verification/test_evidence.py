@@ -1,7 +1,5 @@
 """Evidence is read only if it is exactly what the worker has signed."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 from dataclasses import replace

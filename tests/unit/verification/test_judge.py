@@ -1,7 +1,5 @@
 """A judge upholds a report only if the accused has signed a false step, on a machine that computes true ones."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path

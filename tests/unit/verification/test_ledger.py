@@ -1,7 +1,5 @@
 """Which proofs are valid, which audits a verifier owes, and when missing proofs call for a warning."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """The rules of pay periods: the draw, when a period is due, who is turned away, and whose turn it is."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace

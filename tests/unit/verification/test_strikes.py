@@ -1,7 +1,5 @@
 """Strikes: who gets them, which baselines a replica has, what a replay changes, and the saved state."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The EMA check of whole updates: what it flags, and what it learns."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

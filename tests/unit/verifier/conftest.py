@@ -1,7 +1,5 @@
 """Fixtures for the tests of the verifier."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Jobs whose pay periods are due at known records, and ways to look at their pay."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import pytest

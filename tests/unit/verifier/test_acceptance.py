@@ -1,7 +1,5 @@
 """The terms and the capacity with which a verifier accepts a job, and the order of its queue."""
 
-from __future__ import annotations
-
 import math
 from contextlib import nullcontext
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The check of the audit key that an update states: a wrong one costs the slot, but never the stake."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 from typing import Any

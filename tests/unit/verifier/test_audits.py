@@ -1,7 +1,5 @@
 """The audits before a record, malformed updates, and what a fault costs."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import replace
 from typing import Any

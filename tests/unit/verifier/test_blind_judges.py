@@ -1,7 +1,5 @@
 """A judge that does not replay is not used and is shown to the owner, and every kind of false step is still slashed."""
 
-from __future__ import annotations
-
 import logging
 import re
 from typing import Any

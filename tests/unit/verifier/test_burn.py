@@ -1,7 +1,5 @@
 """Crowds of new accounts in a pool's job, with replays that take their time."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from concurrent.futures import Future
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Checkpoints are uploaded only when they are needed, and each recorded one can be rebuilt all the same."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A job refuses weights that make true steps cheap, and stops when true steps no longer train it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

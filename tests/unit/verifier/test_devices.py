@@ -1,7 +1,5 @@
 """A verifier with several devices replays updates on all of them at once."""
 
-from __future__ import annotations
-
 import threading
 import time
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A verifier works from its disk, which may be full, and on which a kill may leave anything."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

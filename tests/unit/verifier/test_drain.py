@@ -5,8 +5,6 @@ step overflows, or until the merge leaves such updates out. From then on it send
 an overflow, their replays give NaN. Whenever a slot is dropped, the cheat claims it again with a new account.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The verifier measures the validation losses that were paid for, beside its records."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Flags: which updates are replayed early, and what that means for the pay periods."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import Mock
 

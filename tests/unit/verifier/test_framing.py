@@ -1,7 +1,5 @@
 """A verifier reports an honest stage of a pipeline. No judge may uphold that."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A pool's verifier publishes texts of its evaluated checkpoints, and nothing else depends on them."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import replace
 from functools import partial

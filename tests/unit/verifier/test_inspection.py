@@ -1,7 +1,5 @@
 """A verifier checks a job file's figures against the data, and accepts only bounded work."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

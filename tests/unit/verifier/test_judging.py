@@ -1,7 +1,5 @@
 """Rulings on reports, countersignatures, slashes, and attempts to frame a worker or to jam a judge."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from dataclasses import replace

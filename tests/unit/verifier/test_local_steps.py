@@ -1,7 +1,5 @@
 """Rounds of one local step, and updates that have fewer local steps than the job allows."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

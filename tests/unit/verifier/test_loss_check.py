@@ -1,7 +1,5 @@
 """The check of the merged model's loss, at the verifier."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import Mock
 

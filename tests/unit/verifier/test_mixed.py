@@ -1,7 +1,5 @@
 """A job whose workers take two classes: the class of a lease, lies about it, and claims that would slow a replay."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

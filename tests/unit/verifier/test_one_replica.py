@@ -1,7 +1,5 @@
 """A job with one replica has the rounds and the pay periods of any other job."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

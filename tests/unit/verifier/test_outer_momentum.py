@@ -1,7 +1,5 @@
 """A job clears its outer momentum at a new learning rate, or if the momentum does harm."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """A replay decides the pay periods that keep its update, and no record waits for that."""
 
-from __future__ import annotations
-
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor

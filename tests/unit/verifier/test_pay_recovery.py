@@ -1,7 +1,5 @@
 """After a restart, a crash or a lost file, honest workers are paid once, and no step is paid without its draw."""
 
-from __future__ import annotations
-
 import itertools
 import shutil
 from collections.abc import Callable

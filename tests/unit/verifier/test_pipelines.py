@@ -1,7 +1,5 @@
 """Pipelines: which steps count, who is dropped, who is paid, and who is slashed."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A verifier accepts a pool's job only if it is the proposed run."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import closing
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """An honest verifier proves all that it owes for its records and settlements, whatever fails."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

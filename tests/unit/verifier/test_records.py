@@ -1,7 +1,5 @@
 """A round's message and its record, and the settlement that follows."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """A job's rounds at its verifier: the merge, audits, deadlines and newcomers."""
 
-from __future__ import annotations
-
 import gc
 import shutil
 import threading

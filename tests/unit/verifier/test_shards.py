@@ -1,7 +1,5 @@
 """A job whose shards are late, lost or malformed. No worker is fined for any of that."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import closing

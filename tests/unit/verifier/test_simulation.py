@@ -1,7 +1,5 @@
 """The market holds the assertions of `testbed.simulation`, and the simulation finds planted faults."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import subprocess

@@ -1,7 +1,5 @@
 """The end of a round, the order of its workers, and those that are asked to leave."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

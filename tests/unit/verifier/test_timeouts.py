@@ -1,7 +1,5 @@
 """Drops for silence, slowness and departure, and the waits for which nobody is blamed."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from typing import Any

@@ -3,8 +3,6 @@
 And no such job may end as damaged if it learns.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import Counter

@@ -1,7 +1,5 @@
 """Whom a verifier blames when a replay gives NaN or Inf, or an update breaks a rule: the worker, or the job."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """A worker that holds the first slot of a `ScriptedJob`, without threads."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Accepted jobs with some slots held, and the statuses of their participants."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """A worker follows its held pay, and knows which of its stake a job keeps reserved."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 from unittest.mock import Mock

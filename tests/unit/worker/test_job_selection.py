@@ -1,7 +1,5 @@
 """The choice of a slot, and the switch to another job."""
 
-from __future__ import annotations
-
 import itertools
 from contextlib import nullcontext
 from dataclasses import replace

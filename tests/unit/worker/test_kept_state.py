@@ -1,7 +1,5 @@
 """A worker downloads no state that it has had, and its finished update outlives an absence."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A worker leaves its slot without losing its deposit."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

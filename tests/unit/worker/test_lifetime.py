@@ -1,7 +1,5 @@
 """When a worker's program starts to work, and when it ends by itself."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 from dataclasses import replace

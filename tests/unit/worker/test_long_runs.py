@@ -1,7 +1,5 @@
 """Over weeks a worker sleeps, slows down and meets dear gas. It says what has happened, and comes back by itself."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Working hours, the bandwidth limit, names, and the commands that pause a machine."""
 
-from __future__ import annotations
-
 import math
 from datetime import datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A worker limits its unpaid work, and leaves a job that stalls or does not pay."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The first stage of a pipeline, beside a scripted last stage and a verifier's loop."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import replace

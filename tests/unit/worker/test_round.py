@@ -1,7 +1,5 @@
 """A worker across its rounds, against a verifier's loop."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The jobs that a worker takes, the reasons that it gives for skipping one, and its reaction to a drop."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import nullcontext
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A newcomer that the verifier turns away leaves by itself, keeps its deposit, and says why."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Migrate a database to the schema of `tables.py` when a coordinator starts. There are no downgrades."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from pathlib import Path

@@ -3,8 +3,6 @@
 `page/reader.py` builds it. A `job` field holds the job's number.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ When a job's verifier refuses a step, it publishes a finding. If it also reports
 judges rule. `page/reader.py` calls `build_case_view`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

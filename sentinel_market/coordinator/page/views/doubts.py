@@ -1,7 +1,5 @@
 """Find the checkpoints of a job that precede its failed pay periods. `page/reader.py` calls these functions."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 

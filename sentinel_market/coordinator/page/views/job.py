@@ -3,8 +3,6 @@
 Amounts are text with the currency's symbol, and times are seconds of the chain's clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 

@@ -3,8 +3,6 @@
 `page/reader.py` calls `build_market_view`. Amounts are text with the currency's symbol.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """What a volunteer needs for an open run, and what a job pays."""
 
-from __future__ import annotations
-
 from statistics import median_low
 from typing import Final
 

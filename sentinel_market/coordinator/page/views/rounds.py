@@ -3,8 +3,6 @@
 Audits come from signed proofs, and flags from the rounds' messages. Only a message whose record is on chain counts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Show the jobs of a pool as one run. Each job counts its steps from 0, and the run counts from its first job."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 

@@ -1,7 +1,5 @@
 """A transaction on the public web page, with its link to a block explorer."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

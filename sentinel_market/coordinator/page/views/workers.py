@@ -3,8 +3,6 @@
 A worker is a lease here. Its `id` has the numbers of its slot and of its lease, such as `3-1`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal

@@ -7,8 +7,6 @@ In the portable class, `_ExactLinear` also rounds each chunk for an exact produc
 means the scales of a 4-bit format. The scales of the portable class are in `_Rounding`.
 """
 
-from __future__ import annotations
-
 import copy
 from collections import defaultdict
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Load frozen parameters in the dtype in which a device holds them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import torch

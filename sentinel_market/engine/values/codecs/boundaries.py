@@ -8,8 +8,6 @@ The bits are the same on every CPU: elementwise operations are rounded once, sum
 matrix product is one of small integers, which is exact in any order.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import Final

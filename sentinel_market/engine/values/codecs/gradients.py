@@ -9,8 +9,6 @@ One bit is the exception. Its codes are the signs -1 and 1, so only a whole bloc
 element can grow to the size of its block's largest.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ Plain text and JSON lines are read in chunks of lines, and Parquet and Arrow in 
 A line that cannot be read becomes a `BrokenLine`, and `LineCounter` refuses a source that has too many.
 """
 
-from __future__ import annotations
-
 import codecs
 import csv
 import gzip
@@ -183,7 +181,7 @@ def _open(path: Path, on_open: Callable[[BinaryIO], object]) -> Iterator[Buffere
 
                 file = BufferedReader(pyarrow.CompressedInputStream(file, "zstd"))
             yield file
-    except (gzip.BadGzipFile, EOFError, zlib.error):
+    except gzip.BadGzipFile, EOFError, zlib.error:
         raise ConfigError(f"{path} is a damaged gzip file; copy or download it again") from None
     except OSError as error:
         raise ConfigError(
@@ -349,5 +347,5 @@ def _arrow_rows(path: Path, file: BufferedReader | gzip.GzipFile) -> Iterator[Ro
             batches = pyarrow.ipc.open_stream(file)
         for batch in batches:
             yield from map(from_arrow, batch.to_pylist())
-    except (pyarrow.ArrowException, OSError, ValueError):
+    except pyarrow.ArrowException, OSError, ValueError:
         raise ConfigError(f"{path} is not a complete {kind} file; copy or download it again") from None

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from operator import length_hint
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias, TypeGuard
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeGuard
 
 from sentinel_market.train.data.loading.files import (
     COMPRESSION_SUFFIX,
@@ -40,7 +40,7 @@ class ArrowTable(Protocol):
     def __arrow_c_stream__(self, requested_schema: Any = None) -> Any: ...
 
 
-Data: TypeAlias = (
+type Data = (
     "str | os.PathLike[str] | Sequence[Any] | datasets.Dataset | datasets.DatasetDict | datasets.IterableDataset"
     " | datasets.IterableDatasetDict | ArrowTable | DataSource"
 )

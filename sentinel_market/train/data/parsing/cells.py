@@ -4,8 +4,6 @@ A *cell* is the value of one column in one row of the user's data. The other mod
 To *learn* a text means to train with a loss on its tokens.
 """
 
-from __future__ import annotations
-
 import ast
 import json
 import math
@@ -109,14 +107,14 @@ def parse_stored(cell: Any) -> Any:
         return cell
     try:
         return json.loads(cell, strict=False)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass
     try:
         with warnings.catch_warnings(action="ignore"):
             # numpy writes a line break between the items, and no comma.
             literal = ast.literal_eval(cell.strip().replace("}\n {", "}, {"))
         return json.loads(json.dumps(literal))
-    except (ValueError, TypeError, SyntaxError, RecursionError, MemoryError):
+    except ValueError, TypeError, SyntaxError, RecursionError, MemoryError:
         return cell
 
 

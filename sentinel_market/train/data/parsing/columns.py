@@ -5,8 +5,6 @@ The meaning of a column is its *field*, and a row's *layout* maps its columns to
 the loss mask. `ColumnMap.get_layout` finds the layout of each row, and `examples.RowReader` parses the row with it.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections import Counter

@@ -5,8 +5,6 @@ column to its meaning, which is called a *field*. A message or a token is *learn
 *context*, which the model only reads. `DropRowError` skips one row, and `RefuseDataError` refuses all the data.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

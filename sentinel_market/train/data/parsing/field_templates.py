@@ -3,8 +3,6 @@
 The syntax follows `str.format`, but a dotted name selects keys and list items, and never an attribute.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ People copy a proposal without reading it. So a proposal names a column only if 
 the only candidate.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable
 from typing import Final

@@ -5,8 +5,6 @@ or a list of typed *parts*. A *loss flag* is a key such as `"weight": 0`, which 
 a loss). The reader pops each key that it understands from a copy named `unread`, and reports the rest as unused.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import dataclass, replace

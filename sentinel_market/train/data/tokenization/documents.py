@@ -4,8 +4,6 @@ A *document* is one tokenized text or chat with its loss mask. `encoder` makes t
 data pipeline truncate, split and pack them.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

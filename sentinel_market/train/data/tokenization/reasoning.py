@@ -1,7 +1,5 @@
 """Splits a completion into its reasoning and its final answer, for metrics, samples and `sentinel generate`."""
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

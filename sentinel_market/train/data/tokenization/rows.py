@@ -5,8 +5,6 @@ columns to fields, by their names or by the `--map` option (a `ColumnMap`). An i
 without examples is left out.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing
@@ -61,7 +59,7 @@ class EncodedRow:
 
 def encode_files(
     name: str, files: Sequence[DataFile], *, column_map: ColumnMap, encoder: Encoder, report: DataReport
-) -> Generator[EncodedRow, None, None]:
+) -> Generator[EncodedRow]:
     """Yield the tokenized rows of these files. `name` is the dataset's name in errors.
 
     Texts are tokenized in batches on all cores. Neither the rows nor the report depend on the number of cores.
@@ -104,7 +102,7 @@ def _tokenize_batch(rows: list[EncodedRow], encoder: Encoder, report: DataReport
 
 def _read_files(
     name: str, files: Sequence[DataFile], *, column_map: ColumnMap, encoder: Encoder, report: DataReport
-) -> Generator[EncodedRow, None, None]:
+) -> Generator[EncodedRow]:
     """Like `encode_files`, but leave the texts pending."""
     num_rows = num_texts = num_plain_texts = 0
     left_out: list[NoDataError] = []

@@ -4,8 +4,6 @@ This header makes any program that runs the template format prompts as training 
 it sets, so that a later run can replace the line.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Shared by the tests of the portable class."""
 
-from __future__ import annotations
-
 import math
 
 import torch

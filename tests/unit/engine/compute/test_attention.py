@@ -1,7 +1,5 @@
 """Portable attention is close to the plain formula, keeps tokens apart, and has linear memory."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 
@@ -63,7 +61,7 @@ def compute_errors(inputs: list[Tensor], mask: CausalMask, **options: Any) -> li
         with portable_arithmetic() if function is attend else torch.enable_grad():
             output = function(*leaves[:3], mask, scaling=0.25, sinks=[*leaves, None][3], **options)
             results.append([output.detach(), *torch.autograd.grad(output, leaves, gradient.view(output.shape))])
-    return list(map(relative_error, *results))
+    return list(map(relative_error, *results, strict=True))
 
 
 @pytest.mark.slow

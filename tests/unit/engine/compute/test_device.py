@@ -1,7 +1,5 @@
 """The kinds of device. No GPU is at hand, so these tests replace what torch reports about one."""
 
-from __future__ import annotations
-
 import os
 from functools import partial
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """In the portable class, each family is as accurate as with bf16 products, and no token sees a later one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from statistics import median
 

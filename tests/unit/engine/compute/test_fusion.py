@@ -1,7 +1,5 @@
 """Compiled kernels give the bits of eager ones, and one set of graphs serves all lengths."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The accuracy of what every class computes on the CPU. `test_vectors` shows that its bits are the same everywhere."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -4,8 +4,6 @@ A CPU accepts most of them, so the operators are recorded and compared with a li
 attention, which this cannot see.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

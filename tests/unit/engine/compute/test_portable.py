@@ -1,7 +1,5 @@
 """The rules of the portable arithmetic are accurate, keep NaN and Inf visible, and refuse what they do not know."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -162,7 +160,7 @@ def test_the_gradient_of_a_head_with_a_large_mean_is_accurate() -> None:
 @pytest.mark.slow
 def test_activation_checkpointing_changes_no_bit() -> None:
     cases = [StepCase(**STEPS["gpt-2"], checkpoint_activations=choice) for choice in (False, True)]
-    assert all(map(same_bits, *(case.run(case.build_stages(portable=True)) for case in cases)))
+    assert all(map(same_bits, *(case.run(case.build_stages(portable=True)) for case in cases), strict=True))
 
 
 @pytest.mark.slow

@@ -1,7 +1,5 @@
 """A product equals an integer reference for any finite operands, in any order, and on a truncating tensor core."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 
@@ -126,7 +124,7 @@ def test_sums_beyond_the_bound_are_not_exact_on_the_tensor_core() -> None:
 
 def test_a_long_sum_is_split_at_fixed_places() -> None:
     a, b = torch.randn(3, 2 * MAX_TERMS + 5), torch.randn(2 * MAX_TERMS + 5, 4)
-    first, second, third = map(products.matmul, a.split(MAX_TERMS, dim=1), b.split(MAX_TERMS))
+    first, second, third = map(products.matmul, a.split(MAX_TERMS, dim=1), b.split(MAX_TERMS), strict=True)
     assert same_bits(products.matmul(a, b), first + second + third)
     assert (first + second + third - a @ b).norm() < 0.01 * (a @ b).norm()
 

@@ -1,7 +1,5 @@
 """Compiled for an RTX 4090, the kernels of the portable class have only instructions that IEEE 754 defines."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any

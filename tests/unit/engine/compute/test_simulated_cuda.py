@@ -1,7 +1,5 @@
 """The simulated CUDA device itself. Other tests rely on it to be as strict as a card, and to round differently."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

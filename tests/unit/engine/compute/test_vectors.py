@@ -1,7 +1,5 @@
 """The portable class and the arithmetic of the host give the known digests with all kernels and thread counts."""
 
-from __future__ import annotations
-
 import os
 import platform
 import subprocess

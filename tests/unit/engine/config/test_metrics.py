@@ -1,7 +1,5 @@
 """The choice of the best checkpoint."""
 
-from __future__ import annotations
-
 from sentinel_market.engine.config.metrics import ValidationPoint, find_best
 
 

@@ -1,7 +1,5 @@
 """The learning rate schedule."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import pairwise
 

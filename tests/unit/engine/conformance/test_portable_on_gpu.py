@@ -1,7 +1,5 @@
 """Whole steps in the portable class have the same bits on the CPU and on the simulated GPU, with eager kernels."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A device that computes wrong bits falls back to a slower implementation, or does not offer the portable class."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """The corpus file: what comes back from it, and what a verifier says about a hostile one."""
 
-from __future__ import annotations
-
 import json
 import pickle
 

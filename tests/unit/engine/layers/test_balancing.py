@@ -1,7 +1,5 @@
 """Training all weights of a mixture of experts, with the load-balancing loss."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A base model in 4 bits trains like the fp32 model of its decoded weights, and is never held in more bits."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Kept layers and compiled layers. The tests that use a real compiler are marked `compiler`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path

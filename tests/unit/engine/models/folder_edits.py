@@ -1,7 +1,5 @@
 """Functions that change or damage a model's folder, and quote a job on it."""
 
-from __future__ import annotations
-
 import codecs
 import json
 import os

@@ -1,7 +1,5 @@
 """From a name or a folder to a base on this machine, and what is refused on the way."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

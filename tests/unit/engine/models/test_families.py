@@ -1,7 +1,5 @@
 """Every family computes what `transformers` and `peft` compute, from a base that is stored in bf16."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path

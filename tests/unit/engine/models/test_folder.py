@@ -1,7 +1,5 @@
 """An odd folder gives the logits of ``from_pretrained``, or the quote refuses it."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from safetensors.torch import save_file

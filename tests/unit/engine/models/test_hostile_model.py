@@ -1,7 +1,5 @@
 """What a submitter can write into a job's model, and why it harms nobody."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

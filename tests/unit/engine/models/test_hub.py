@@ -1,7 +1,5 @@
 """Models of the hub. The hub's own client runs against a stand-in that serves a folder."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import multiprocessing

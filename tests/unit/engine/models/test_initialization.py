@@ -1,7 +1,5 @@
 """First weights: a function of the seed and the parameter's name only."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

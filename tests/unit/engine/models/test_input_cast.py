@@ -1,7 +1,5 @@
 """Adapters compute without peft's cast of their inputs, which changes no bit."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The 4-bit formats have the bits of `bitsandbytes` and `transformers`, and odd checkpoints are refused."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Muon in local steps, and local steps that pause."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The small state of local steps loses no small step, and adds no error of its start to an update."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import replace

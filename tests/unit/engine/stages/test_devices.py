@@ -1,7 +1,5 @@
 """Steps on the simulated GPU: where tensors lie, and how much memory a large model takes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

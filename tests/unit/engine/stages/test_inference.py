@@ -1,7 +1,5 @@
 """A whole model generates from the weights of any pipeline, and only its caller chooses the decoding."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """What a stage holds and shares. `models/test_families.py` compares stages with the uncut model."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

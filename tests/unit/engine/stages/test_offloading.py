@@ -1,7 +1,5 @@
 """Local steps with streamed trained layers give the bits of resident ones, and hold no whole gradient."""
 
-from __future__ import annotations
-
 import warnings
 import weakref
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Each pair of options, on the CPU and on the simulated GPU. `make soak` adds each job's other class."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 from itertools import combinations, product

@@ -1,7 +1,5 @@
 """A stage that streams its layers gives the bits of a resident one, and loads each layer once for a group."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

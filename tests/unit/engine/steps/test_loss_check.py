@@ -1,7 +1,5 @@
 """The check of the merged model's loss, mostly on a model whose loss is a formula of its weights."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """The merge of the replicas' updates, and local steps."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from typing import Any

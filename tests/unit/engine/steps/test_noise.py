@@ -1,7 +1,5 @@
 """The noise of the outer step, and the cheap weights that it can and cannot undo."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The schedule of a pipeline, with each stage in a thread of its own."""
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections.abc import Callable, Sequence

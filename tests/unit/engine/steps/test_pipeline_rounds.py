@@ -1,7 +1,5 @@
 """Local steps in a pipeline, and the merge of its replicas."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial

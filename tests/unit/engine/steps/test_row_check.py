@@ -1,7 +1,5 @@
 """The count of a gradient's distinct rows, on every kind of stage."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An update's secret, which gives its audit key: every replay yields it, and the published update does not."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -1,7 +1,5 @@
 """What a verifier relies on in any `Stage`. The toy model of its tests must behave like the real one."""
 
-from __future__ import annotations
-
 from functools import cache
 
 import pytest

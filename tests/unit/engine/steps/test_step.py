@@ -1,7 +1,5 @@
 """A step equals that of a plain peft loop, in one stage and in a pipeline."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

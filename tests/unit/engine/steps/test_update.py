@@ -1,7 +1,5 @@
 """The loss of an update, which a worker states and a verifier computes again."""
 
-from __future__ import annotations
-
 import torch
 
 from sentinel_market.engine.steps.round import Update

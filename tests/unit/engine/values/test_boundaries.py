@@ -1,7 +1,5 @@
 """The codecs of the tensors between pipeline stages: their size, their error, and hostile codes."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import get_args
 

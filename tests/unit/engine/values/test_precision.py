@@ -1,7 +1,5 @@
 """A base of 16 bits, autocast, and the tensors between stages."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

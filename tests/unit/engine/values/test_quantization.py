@@ -1,7 +1,5 @@
 """The quantizer, and its reader against hostile bytes."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The network file, the journal's file, and the sentences for reverts."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The pay that a decision of the network's owner covers."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

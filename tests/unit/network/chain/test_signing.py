@@ -1,7 +1,5 @@
 """Signatures are the same, and the same ones are refused, with coincurve and in pure Python."""
 
-from __future__ import annotations
-
 import pytest
 from eth_keys.backends import get_default_backend_class
 

@@ -1,7 +1,5 @@
 """The join line of a network fits the machines that show it and use it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch

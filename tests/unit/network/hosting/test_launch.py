@@ -1,7 +1,5 @@
 """The environment that `sentinel network up` gives to its programs."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from unittest import mock

@@ -1,7 +1,5 @@
 """The options of a shared network, at the first start and at later ones."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

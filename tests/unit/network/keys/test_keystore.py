@@ -1,7 +1,5 @@
 """Keystores on disk and the lock of a hot key."""
 
-from __future__ import annotations
-
 import json
 import stat
 import subprocess

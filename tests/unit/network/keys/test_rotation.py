@@ -1,7 +1,5 @@
 """A rotation of the hot key never loses a key."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

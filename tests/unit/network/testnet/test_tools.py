@@ -1,7 +1,5 @@
 """The download of the chain's tools, with the real npm and a small package from a file."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

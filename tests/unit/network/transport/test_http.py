@@ -1,7 +1,5 @@
 """The errors of the HTTP client."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The proxy that the environment names."""
 
-from __future__ import annotations
-
 import traceback
 from urllib.parse import urlsplit
 

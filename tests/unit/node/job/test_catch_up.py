@@ -1,7 +1,5 @@
 """Catching up holds only one state in memory."""
 
-from __future__ import annotations
-
 import tracemalloc
 from functools import partial
 from pathlib import Path

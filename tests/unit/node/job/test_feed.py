@@ -1,7 +1,5 @@
 """A participant's view of a job: the index of its feed, the snapshot of the chain, and its presence."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

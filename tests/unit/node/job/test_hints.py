@@ -1,7 +1,5 @@
 """Nobody sleeps through a change that has been announced, and false announcements cost little."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The order in which uploads use the link."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 from dataclasses import replace

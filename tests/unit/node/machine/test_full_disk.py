@@ -1,7 +1,5 @@
 """A full or broken disk pauses a worker or a verifier, and never counts against a job."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

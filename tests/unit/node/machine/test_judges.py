@@ -1,7 +1,5 @@
 """The verifiers that count as judges of a pool's job."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """A worker, a verifier or a judge that lacks the memory or the disk for a job says how much, and does not start."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

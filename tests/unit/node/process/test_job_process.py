@@ -1,7 +1,5 @@
 """A job computes in a child process of its compute class, and nothing that happens there reaches the program."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A job's process keeps the activations that fit its GPU, and recomputes them after it has run out of memory."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import count
 from typing import Any

@@ -1,7 +1,5 @@
 """The machine that a program lists at its first start, and after a restart."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import Mock
 

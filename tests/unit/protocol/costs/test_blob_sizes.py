@@ -1,7 +1,5 @@
 """The storage plan's bounds hold the blobs that the engine and the verifier write."""
 
-from __future__ import annotations
-
 import pytest
 
 from sentinel_market.engine.steps.checkpoint import Checkpoint

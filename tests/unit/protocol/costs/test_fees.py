@@ -1,7 +1,5 @@
 """The fees cover what a job costs its verifier and the coordinator."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The price of a step and the price of an hour."""
 
-from __future__ import annotations
-
 import pytest
 
 from sentinel_market.protocol.costs.rates import hourly_price, step_price

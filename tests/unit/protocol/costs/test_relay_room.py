@@ -1,7 +1,5 @@
 """A job that the relay cannot hold would stall, and burn its workers' deposits."""
 
-from __future__ import annotations
-
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.protocol.costs.storage import find_storage_excess
 from sentinel_market.protocol.limits import StorageCaps

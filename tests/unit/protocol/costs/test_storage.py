@@ -1,7 +1,5 @@
 """The size limit of a round's message has room for all that the verifier can write."""
 
-from __future__ import annotations
-
 import pytest
 
 from sentinel_market.network.chain.deployer import MAX_JOB_SLOTS

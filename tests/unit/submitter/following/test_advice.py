@@ -1,7 +1,5 @@
 """What a submitter is told about an absent verifier and idle workers."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import Mock
 

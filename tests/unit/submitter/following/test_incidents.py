@@ -1,7 +1,5 @@
 """The submitter reads the reason for a drop exactly once."""
 
-from __future__ import annotations
-
 from unittest.mock import MagicMock, Mock
 
 import pytest

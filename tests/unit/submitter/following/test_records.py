@@ -1,7 +1,5 @@
 """The metrics of a job's rounds, from those that each stage of each replica states, and the names of its updates."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from sentinel_market.protocol.rounds import plan_round

@@ -1,7 +1,5 @@
 """The quote of an open run, the comparison of its prices, and the tokenizer that its backers get."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from contextlib import suppress

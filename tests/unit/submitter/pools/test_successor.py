@@ -1,7 +1,5 @@
 """The organizer's choices for a successor, and the books of a run with several jobs."""
 
-from __future__ import annotations
-
 from dataclasses import fields, replace
 from typing import Any
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """The quote prices all work, and refuses what a verifier or the coordinator would refuse."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

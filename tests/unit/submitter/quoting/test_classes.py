@@ -1,7 +1,5 @@
 """A quote names a compute class that its verifier and workers have."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

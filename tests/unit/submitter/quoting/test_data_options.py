@@ -1,7 +1,5 @@
 """`--batch-size`, `--validation` and `--chat-template` reach the job, its result, and the jobs that continue it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

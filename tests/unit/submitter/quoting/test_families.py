@@ -1,7 +1,5 @@
 """The quote fits a job to its model's family, or refuses it before anything is paid."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Jobs of 1.1B, 4B and 8B parameters on ordinary cards, with a real token's defaults."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The quote of a network uses the workers and verifiers that are online."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Rounds of over half an hour: when the quote chooses them, and the limits that grow with them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """The quote of a job that names a native and the portable class."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from typing import Any

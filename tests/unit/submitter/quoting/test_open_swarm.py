@@ -1,7 +1,5 @@
 """The quote of a job whose workers come and go: its one price, its deadline, and its fees when nearly empty."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

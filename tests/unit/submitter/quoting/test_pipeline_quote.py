@@ -1,7 +1,5 @@
 """The quote of a pipeline, which is replayed whole and sends its tensors through a relay."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The quote fits a large job to the machines that are listed."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

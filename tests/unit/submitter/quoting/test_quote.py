@@ -1,7 +1,5 @@
 """The quote has defaults that suit model, data and link, and refuses what cannot run."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The quote for an 8B model on a GPU, whose verifier is a CPU server."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The quote of a job: its local steps, its audits, and the jobs that it refuses."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What members are told about their traffic."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from sentinel_market.cli.membership.consent import describe_traffic

@@ -1,7 +1,5 @@
 """The quote chooses among the admitted verifiers, and offers terms that its choice and the workers accept."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A job's verdict, and which statements of its pay a receipt may make."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 from unittest.mock import Mock

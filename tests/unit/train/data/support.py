@@ -1,7 +1,5 @@
 """Writes data, and shows token by token what a corpus teaches."""
 
-from __future__ import annotations
-
 import json
 from itertools import groupby
 from pathlib import Path

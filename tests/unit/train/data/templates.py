@@ -4,8 +4,6 @@ Each has the habits of its family that matter for a loss mask. Each also marks t
 blocks, from which ``apply_chat_template`` makes the reference mask. The product gets the template without them.
 """
 
-from __future__ import annotations
-
 import re
 from functools import cache
 

@@ -1,7 +1,5 @@
 """The added tokens that the answers use are trained, or the plan warns."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

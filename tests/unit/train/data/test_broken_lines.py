@@ -1,7 +1,5 @@
 """Up to 0.1 % of the lines of a source may be broken."""
 
-from __future__ import annotations
-
 import gzip
 from collections.abc import Iterator
 from itertools import islice

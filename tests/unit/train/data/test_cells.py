@@ -1,7 +1,5 @@
 """The readers of single cells of a table."""
 
-from __future__ import annotations
-
 import pytest
 
 from sentinel_market.train.data.errors import DropRowError

@@ -1,7 +1,5 @@
 """Columns on which an answer depends must reach the prompt, and the advice for them works."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

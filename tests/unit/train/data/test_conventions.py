@@ -1,7 +1,5 @@
 """What rows in the conventions of other trainers teach, token by token. WRONG must never be learned."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

@@ -1,7 +1,5 @@
 """`--prompt` and `--completion`, and the data that is refused until the user says what it means."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from typing import Any

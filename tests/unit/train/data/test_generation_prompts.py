@@ -1,7 +1,5 @@
 """Messages become the tokens of a prompt for generation."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

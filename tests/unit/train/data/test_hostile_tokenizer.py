@@ -1,7 +1,5 @@
 """No tokenizer file of a model, an adapter or a result chooses a path, code or an unlisted class."""
 
-from __future__ import annotations
-
 import json
 import os
 from contextlib import suppress

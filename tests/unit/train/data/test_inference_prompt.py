@@ -1,7 +1,5 @@
 """Each answer is trained after exactly its prompt at inference, with every chat template that TRL ships."""
 
-from __future__ import annotations
-
 import re
 from importlib.metadata import files
 from typing import Any

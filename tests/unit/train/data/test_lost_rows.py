@@ -1,7 +1,5 @@
 """A run stops if most rows would be dropped, and it leaves a test split alone."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Several sources and streams: their shares, their validation set, and how far they are read."""
 
-from __future__ import annotations
-
 import errno
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Preference pairs and prompts without answers are refused, with advice that works."""
 
-from __future__ import annotations
-
 import shlex
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Data as people have it: what the model learns from it, and the sentence that the user gets."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

@@ -1,7 +1,5 @@
 """The final answer is the text after the reasoning."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Rows with the same prompt stay on one side of the validation split, or the report says that they do not."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Data that is larger than a block: how it is read, which rows its shards hold, and in which order they are trained."""
 
-from __future__ import annotations
-
 import gzip
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Which files and rows are trained on, which are held out, and which are named as unused."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 Every word of the data is a token of its own, and occurs once. So the token ids show which text is in which split.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from itertools import islice

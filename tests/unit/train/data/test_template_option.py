@@ -1,7 +1,5 @@
 """`--chat-template`, and text that must reach the model as it was written."""
 
-from __future__ import annotations
-
 import copy
 import re
 import shlex

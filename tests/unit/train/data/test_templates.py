@@ -1,7 +1,5 @@
 """Tokens and loss masks equal those of ``apply_chat_template``, and a template that loses something is refused."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Plain text: its batches, and the special tokens in it."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The lists of trained rows that come with the state of a run."""
 
-from __future__ import annotations
-
 import random
 import zlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The validation set has the size that the user asks for, or the quote warns."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

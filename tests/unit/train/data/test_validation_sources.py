@@ -1,7 +1,5 @@
 """The source of each validation row of a mixture."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """`generate` and `evaluate` give exactly the greedy answers of plain `transformers` and `peft` on a saved result."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

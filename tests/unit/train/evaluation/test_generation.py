@@ -1,7 +1,5 @@
 """Prompts are batched with little padding, and within the free memory."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from unittest.mock import patch

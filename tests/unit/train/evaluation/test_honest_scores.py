@@ -1,7 +1,5 @@
 """A score compares whole answers, and `evaluate` says if it covers training rows."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

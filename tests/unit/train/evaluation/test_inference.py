@@ -1,7 +1,5 @@
 """`evaluate`, `generate` and dry runs. With `-s`, the comparison with transformers prints its differences."""
 
-from __future__ import annotations
-
 import copy
 import csv
 import json

@@ -1,7 +1,5 @@
 """Task metrics: what the quote checks, and what is measured on a result."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Curves in the real trackers, and what a job file tells of its submitter's machine."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """The files of the loss curve number the steps as the terminal does."""
 
-from __future__ import annotations
-
 import csv
 import math
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The Modelfile and the pre-tokenizer. `tests/integration/services/test_gguf.py` runs the exported model."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A result loads without this package, answers as our stages do, and shows every change."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A merged model has the type of its base model, or the type that `--dtype` names."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """One adapter serves a model's causal and its multimodal class, and a run starts from an adapter of either."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

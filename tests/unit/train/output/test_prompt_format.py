@@ -1,7 +1,5 @@
 """Training, the metrics, `generate`, plain `transformers` and later runs all see the same prompt."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`sentinel model push`. The hub's own client runs against a stand-in that keeps one repository in memory."""
 
-from __future__ import annotations
-
 import base64
 import json
 import shutil

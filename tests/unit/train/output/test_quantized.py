@@ -1,7 +1,5 @@
 """The result of a job on a 4-bit base loads, generates and merges with that base."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A job that starts from an adapter: its first checkpoint, and what is refused."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The quote reads the type of the weights from their headers, whatever config.json says."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The budget, the schedule and the second stage of a run from scratch."""
 
-from __future__ import annotations
-
 import json
 import math
 import shutil

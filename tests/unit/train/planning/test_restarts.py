@@ -1,7 +1,5 @@
 """What a restart takes from the cache, and what a dry run reads."""
 
-from __future__ import annotations
-
 import errno
 import gzip
 import json

@@ -1,7 +1,5 @@
 """`all-linear` as the target of LoRA."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest
