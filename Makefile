@@ -31,7 +31,7 @@ export PATH := $(CURDIR)/$(BIN):$(PATH)
 export HARDHAT_DISABLE_TELEMETRY := true
 
 .PHONY: help setup setup-dev contracts demo demo-run real-run bench-programs bench-paper bench-table test test-slow test-all test-contracts test-python test-services wheel
-.PHONY: docs test-wheel test-docs test-kernels triton hooks reference pictures
+.PHONY: docs test-wheel test-docs test-kernels hooks reference pictures
 .PHONY: soak-contracts soak-unit soak-integration soak-services soak-e2e coverage-python
 .PHONY: coverage mutants gas slither soak check check-python check-tree check-contracts check-generated fmt abi clean
 
@@ -93,12 +93,6 @@ $(VENV)/.docs: $(VENV)/.dev requirements/docs.lock
 	@$(PIP) --no-deps -r requirements/docs.lock
 	@touch $@
 
-# A CPU build of torch comes without Triton. It stays off the import path, because torch behaves differently with it.
-$(VENV)/.triton: $(VENV)/.made requirements/triton.lock
-	@echo "Installing Triton into $(VENV)/triton: 200 MB."
-	@$(PIP) --no-deps --upgrade --target $(VENV)/triton -r requirements/triton.lock
-	@touch $@
-
 node_modules/.installed: package.json package-lock.json .npmrc
 	@found=$$(node --version 2>/dev/null) || found=none; [[ $$found =~ ^v([0-9]+) ]] && (( BASH_REMATCH[1] >= 26 )) || { echo "Node 26 or newer is needed for the test chain (found: $$found): install it from nodejs.org, and run make again." >&2; exit 1; }
 	@command -v npm >/dev/null || { echo "npm is needed for the test chain and was not found: install it with Node, and run make again." >&2; exit 1; }
@@ -139,8 +133,6 @@ setup-dev: ## the same, the test tools, and the contracts' tests compiled
 	@$(COMPILE_SOURCES)
 
 contracts: artifacts/.compiled ## compile the contracts
-
-triton: $(VENV)/.triton ## Triton, with which tests and benchmarks generate GPU kernels without a GPU
 
 hooks: setup-dev ## run the quick checks before each commit
 	@$(BIN)/pre-commit install
@@ -213,7 +205,7 @@ test-services: setup-dev ## the tests with PostgreSQL, SeaweedFS, Valkey, HAProx
 test-wheel: setup-dev wheel ## install the wheel in an empty environment, start a network, join it and finish a job; install the detector alone, and run its example
 	@$(BIN)/python -m pytest -rfE --noconftest -m wheel tests/e2e/test_installed.py $(PYTEST_ARGS)
 
-test-kernels: setup-dev triton ## compile the kernels of the portable class for this CPU and for an NVIDIA GPU, and check them
+test-kernels: setup-dev ## compile the kernels of the portable class for this CPU and for an NVIDIA GPU, and check them
 	@$(BIN)/python -m pytest -rfE -n 2 -m compiler tests/unit/engine tests/unit/train $(PYTEST_ARGS)
 
 coverage: setup ## the lines of the contracts that no Solidity test runs: none; some minutes

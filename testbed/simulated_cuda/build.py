@@ -22,12 +22,12 @@ def build_library() -> Path:
     """Return the path of the compiled library. Concurrent calls wait for one build.
 
     Raises:
-        SkipTest: There is no C++ compiler, or torch has a real GPU backend. With `REQUIRED_VARIABLE`, RuntimeError.
+        SkipTest: There is no C++ compiler, or torch is built for AMD's GPUs. With `REQUIRED_VARIABLE`, RuntimeError.
     """
     torch = metadata.distribution("torch")
     torch_folder = Path(str(torch.locate_file("torch")))
-    if any((torch_folder / "lib" / name).exists() for name in ("libtorch_cuda.so", "libtorch_hip.so")):
-        raise _unavailable(f"it needs a CPU build of torch, and {torch.version} is built for GPUs")
+    if (torch_folder / "lib" / "libtorch_hip.so").exists():
+        raise unavailable(f"it needs a CUDA or CPU build of torch, and {torch.version} is built for ROCm")
     key = hashlib.sha256(_SOURCE.read_bytes() + f"{torch.version} {torch_folder}".encode()).hexdigest()
     library = _CACHE / f"{key[:16]}.so"
     _CACHE.mkdir(parents=True, exist_ok=True)
@@ -44,13 +44,17 @@ def _compile(torch_folder: Path, output: Path) -> None:
     name = os.environ.get("CXX", "g++")
     compiler = shutil.which(name)
     if compiler is None:
-        raise _unavailable(f"it needs the C++ compiler {name}; install it, or name another in CXX")
+        raise unavailable(f"it needs the C++ compiler {name}; install it, or name another in CXX")
     libraries = torch_folder / "lib"
     command = [compiler, "-std=c++20", "-shared", "-fPIC", "-isystem", str(torch_folder / "include"), str(_SOURCE)]
     command += ["-o", str(output), f"-L{libraries}", f"-Wl,-rpath,{libraries}", "-ltorch_cpu", "-lc10"]
+    if (libraries / "libtorch_cuda.so").exists():
+        # We use none of its symbols. As a dependency it registers the real device first, so that ours replaces it.
+        command += ["-Wl,--no-as-needed", "-ltorch_cuda"]
     subprocess.run(command, check=True)
 
 
-def _unavailable(reason: str) -> Exception:
+def unavailable(reason: str) -> Exception:
+    """Return the error that skips a test, or that fails it if the device is required."""
     error_type = RuntimeError if os.environ.get(REQUIRED_VARIABLE) else SkipTest
     return error_type(f"{SKIP_PREFIX}: {reason}")

@@ -1,17 +1,16 @@
 """`torch.compile` on the simulated device: inductor generates its Triton kernels for an RTX 4090, and none is run.
 
 A launch only shows in `trace_kernels`, so use a device without values. `compile_to_ptx` gives the instructions that a
-card would execute. All this needs the `triton` of `requirements/triton.lock`. `make test-kernels` installs it beside
-the virtual environment's packages, because torch behaves differently once it can import it.
+card would execute. All this needs Triton, which comes with the CUDA build of torch.
 """
 
 import os
 import re
 import runpy
-import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from importlib.util import find_spec
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
@@ -20,8 +19,8 @@ from unittest.mock import patch
 import torch
 
 from testbed.simulated_cuda import state
+from testbed.simulated_cuda.build import unavailable
 
-_TRITON_FOLDER: Final = Path(sys.prefix, "triton")
 _CARD: Final = {
     "name": "Simulated GPU",
     "gcnArchName": "",  # Inductor's cache keys ask for it where torch has no version of CUDA.
@@ -38,10 +37,9 @@ _CARD: Final = {
 
 
 def require_triton() -> None:
-    """Let later child processes import Triton, and compile. Call this before the first `call_on_gpu`."""
-    if not _TRITON_FOLDER.is_dir():
-        raise RuntimeError("Triton is not installed; run `make triton`")
-    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(_TRITON_FOLDER)]))
+    """Let later child processes compile, or skip the test without Triton. Call it before the first `call_on_gpu`."""
+    if find_spec("triton") is None:
+        raise unavailable("compiling for it needs Triton, which comes with the CUDA build of torch")
     os.environ.pop("TORCH_COMPILE_DISABLE", None)
 
 
