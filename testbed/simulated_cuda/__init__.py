@@ -1,4 +1,4 @@
-"""A simulated CUDA device for the CPU build of torch.
+"""A simulated CUDA device for the CUDA build or a CPU build of torch. It needs neither a GPU nor a driver.
 
 In a process that sees it, `torch.cuda.is_available()` is true, and tensors on `cuda` have real values, which the CPU's
 kernels compute. It refuses what CUDA refuses: mixed devices, `numpy()`, a CPU generator, use after a fork, and more
@@ -29,7 +29,7 @@ Run a model of true size. Its base weights need no files, see `product`::
 
 From a shell, `python -m testbed.simulated_cuda [--memory-gib 12 ...] COMMAND...` runs any command on it.
 
-The first use compiles a small library into `cache/`. Without a C++ compiler, or with a GPU build of torch, these
+The first use compiles a small library into `cache/`. Without a C++ compiler, or with a ROCm build of torch, these
 functions skip the calling test, unless the environment has REQUIRE_SIMULATED_CUDA. This package's top level does not
 import torch, because the library has to be loaded first.
 """

@@ -1,4 +1,4 @@
-// Registers the device type `cuda` in a CPU build of torch: its allocators, its guard and its hooks.
+// Registers the device type `cuda`: its allocators, its guard and its hooks. In a CUDA build, they replace torch's own.
 // torch then gives it a dispatch key, autocast and an autograd thread. The kernels are registered from Python.
 #include <ATen/EmptyTensor.h>
 #include <ATen/core/Tensor.h>
@@ -137,16 +137,26 @@ at::Tensor host_view(const at::Tensor& tensor) {
   return view;
 }
 
+// Replacing the real kernels is this library's purpose, and torch has no way to say so. It warns once in a process.
+struct ExpectOverrides final : c10::WarningHandler {
+  void process(const c10::Warning& warning) override {
+    if (warning.msg().find("Overriding a previously registered kernel") == std::string::npos) {
+      c10::WarningHandler::process(warning);
+    }
+  }
+};
+
 }  // namespace
 
 namespace c10 {
-REGISTER_ALLOCATOR(kCUDA, &device_memory)
+// The real allocator has priority 0.
+static const bool is_allocator_set = (SetAllocator(kCUDA, &device_memory, /*priority=*/1), true);
 C10_REGISTER_GUARD_IMPL(CUDA, Guard)
 }  // namespace c10
 
 namespace at {
-struct CUDAHooks final : CUDAHooksInterface {
-  explicit CUDAHooks(CUDAHooksArgs) {}
+struct SimulatedHooks final : CUDAHooksInterface {
+  explicit SimulatedHooks(CUDAHooksArgs) {}
   void init() const override {}
   bool isBuilt() const override { return true; }
   bool isAvailable() const override { return true; }
@@ -157,7 +167,7 @@ struct CUDAHooks final : CUDAHooksInterface {
   Allocator* getPinnedMemoryAllocator() const override { return &pinned_memory; }
   bool isPinnedPtr(const void* data) const override { return pinned_memory.owns(data); }
 };
-REGISTER_CUDA_HOOKS(CUDAHooks);
+C10_REGISTER_CLASS_WITH_PRIORITY(CUDAHooksRegistry, CUDAHooks, c10::REGISTRY_PREFERRED, SimulatedHooks)
 }  // namespace at
 
 TORCH_LIBRARY(simulated_cuda, library) { library.def("host_view(Tensor tensor) -> Tensor"); }
@@ -166,6 +176,8 @@ TORCH_LIBRARY_IMPL(simulated_cuda, Autograd, library) {
   library.impl("host_view", torch::CppFunction::makeFallthrough());
 }
 TORCH_LIBRARY_IMPL(aten, CUDA, library) {
+  ExpectOverrides handler;
+  c10::WarningUtils::WarningHandlerGuard guard(&handler);
   library.impl("empty.memory_format", empty);
   library.impl("empty_strided", empty_strided);
 }

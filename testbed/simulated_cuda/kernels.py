@@ -17,7 +17,9 @@ _GPU: Final = torch.device("cuda", 0)
 _host_view: Final = torch.ops.simulated_cuda.host_view.default
 _library: Final = torch.library.Library("aten", "IMPL")  # type: ignore[no-untyped-call]
 
-_OWN_KERNELS: Final = frozenset({"empty.memory_format", "empty_strided", "resize_"})
+_OWN_KERNELS: Final = frozenset(
+    {"empty.memory_format", "empty_strided", "resize_", "mm.dtype", "mm.dtype_out", "bmm.dtype", "bmm.dtype_out"}
+)
 _VIEWS: Final = frozenset(
     {"as_strided", "view", "_reshape_alias", "unfold", "view_as_real", "view_as_complex", "set_", "is_set_to"}
 )
@@ -316,16 +318,20 @@ def _pin_memory(tensor: Tensor) -> Tensor:
 
 
 def register() -> None:
-    """Give the device a kernel for each operator that has one for the CPU."""
+    """Give the device a kernel for each operator that has one for the CPU, and leave it none of NVIDIA's."""
     implement: Any = _library.impl
     cpu_keys = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
-    for qualified_name in torch._C._dispatch_get_registrations_for_dispatch_key("CPU"):  # type: ignore[attr-defined]
+    list_operators = torch._C._dispatch_get_registrations_for_dispatch_key  # type: ignore[attr-defined]
+    on_cpu = set(list_operators("CPU"))
+    for qualified_name in sorted(on_cpu.union(list_operators("CUDA"))):
         namespace, _, full_name = qualified_name.partition("::")
         if namespace != "aten" or full_name in _OWN_KERNELS:
             continue
         name, _, overload = full_name.partition(".")
         operator = getattr(getattr(aten, name), overload or "default")
-        implement(operator, partial(operator.redispatch, cpu_keys) if name in _VIEWS else _Kernel(operator), "CUDA")
+        # Where only CUDA has a kernel, the CPU's entry composes the operator from others, or refuses it.
+        is_redispatched = name in _VIEWS or qualified_name not in on_cpu
+        implement(operator, partial(operator.redispatch, cpu_keys) if is_redispatched else _Kernel(operator), "CUDA")
     on_tensor_cores = (aten.mm.dtype, aten.mm.dtype_out, aten.bmm.dtype, aten.bmm.dtype_out)
     for operator in (*on_tensor_cores, aten.convolution.default, aten.convolution_backward.default):
         implement(operator, _Kernel(operator), "CUDA")
@@ -333,4 +339,6 @@ def register() -> None:
     implement("resize_", _resize, "CUDA")
     for key in ("CUDA", "AutogradCUDA"):
         implement("scaled_dot_product_attention", _attend, key)
+    # Only CUDA has a kernel for its gradient, so autograd must see the operators that it consists of.
+    implement("_fused_rms_norm", aten._fused_rms_norm.default.decompose, "AutogradCUDA")
     Tensor.pin_memory = _pin_memory  # type: ignore[assignment, method-assign]

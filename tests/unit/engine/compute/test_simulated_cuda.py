@@ -37,6 +37,22 @@ def test_the_child_of_a_program_sees_the_card(tmp_path: Path) -> None:
     assert subprocess.check_output(parent, env=gpu_environment(Gpu(memory_gib=12)), cwd=tmp_path) == b"12\n"
 
 
+def test_a_program_on_the_card_has_clean_output() -> None:
+    command = [sys.executable, "-c", "import torch; print(torch.ones(3, device='cuda').sum().item())"]
+    assert subprocess.check_output(command, env=gpu_environment(), stderr=subprocess.STDOUT) == b"3.0\n"
+
+
+@on_gpu()
+def test_operators_for_which_only_cuda_has_a_kernel_give_the_values_of_the_cpu() -> None:
+    def train(device: str) -> Tensor:
+        weight = torch.tensor([1.0, 2.0, 4.0], device=device, requires_grad=True)
+        torch.nn.functional.rms_norm(weight, (3,), weight).sum().backward()
+        torch.optim.SGD([weight], lr=0.1, foreach=True).step()
+        return weight.detach().cpu()
+
+    torch.testing.assert_close(train("cuda"), train("cpu"))
+
+
 def test_a_missing_compiler_skips_unless_the_device_is_required(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
