@@ -9,6 +9,8 @@ import contract_mutants
 import python_mutants
 from mutant_list import KILLED, Mutant, find_stale_mutants, load_mutants
 
+from sentinel_market.utils.startup import quick_exit
+
 
 def print_summary(verdicts: Mapping[Mutant, str | None]) -> None:
     """Print a line for each group, and then every mutant that was not killed."""
@@ -48,4 +50,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    with quick_exit():  # The tests freeze this process's objects.
+        sys.exit(main())

@@ -14,7 +14,7 @@ from typing import Final
 import torch
 
 from sentinel_market.utils.isolation import fork_launcher, load_model_libraries
-from sentinel_market.utils.startup import speed_up_imports
+from sentinel_market.utils.startup import quick_exit, speed_up_imports
 
 _PROGRAMS: Final = (
     "sentinel_market.utils.recursion",  # This must come before eth-account.
@@ -41,6 +41,7 @@ def prepare(num_peers: int) -> None:
     fork_launcher()
 
 
+@quick_exit()
 def run(command: Sequence[str]) -> None:
     """In that child, run the command as `python -m` would."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s %(message)s", force=True)

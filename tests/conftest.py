@@ -6,7 +6,7 @@ import os
 import signal
 import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,7 +14,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 import sentinel_market.utils.recursion  # noqa: F401 - This must come before a test imports eth-account.
-from sentinel_market.utils.startup import with_deterministic_settings
+from sentinel_market.utils.startup import skip_teardown, with_deterministic_settings
 from testbed.simulated_cuda.build import SKIP_PREFIX
 
 UNIT_TESTS = Path(__file__).parent / "unit"
@@ -65,6 +65,15 @@ def _prepared_process() -> None:
 
     fork_launcher()
     apply_settings(threads=1)  # This comes after the fork, because each child must apply the settings by itself.
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_cmdline_main() -> Generator[None, int, int]:
+    """End as the commands do, because this process freezes its objects too."""
+    code = yield
+    if "pytest" in Path(sys.argv[0]).parts[-2:]:  # A script that calls `pytest.main` has its own exit code.
+        skip_teardown(code)
+    return code
 
 
 def pytest_collection_finish() -> None:
@@ -121,12 +130,12 @@ def _choose_group(item: pytest.Function) -> str:
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:
-    """Fail a run of the quick tests that has warnings, on the Python of CI. On later ones, libraries may have more.
+    """Fail a run of the quick tests that has warnings, on the pinned Python. On later ones, libraries may have more.
 
     `-W error` would raise inside the code under test, which may catch that, and in all processes forked from it.
     """
     reporter = session.config.pluginmanager.get_plugin("terminalreporter")
-    is_strict = session.config.getoption("slow") == "exclude" and sys.version_info[:2] == (3, 11)
+    is_strict = session.config.getoption("slow") == "exclude" and sys.version_info[:2] == (3, 14)
     if is_strict and reporter is not None and reporter.stats.get("warnings"):
         reporter.write_line("\nThis run fails, because the quick tests must have no warnings.", red=True)
         session.exitstatus = session.exitstatus or pytest.ExitCode.TESTS_FAILED

@@ -12,7 +12,7 @@ from sentinel_market.engine.compute.classes import VECTORS_FILE
 from sentinel_market.engine.compute.fusion import Implementation, use_implementation
 from sentinel_market.engine.conformance.vectors import compute_digests, load_vectors, temporary_store
 from sentinel_market.utils.memory import reuse_freed_memory
-from sentinel_market.utils.startup import speed_up_imports
+from sentinel_market.utils.startup import quick_exit, speed_up_imports
 
 
 def check_vectors(prefixes: Sequence[str], *, write: bool) -> bool:
@@ -36,6 +36,7 @@ def check_vectors(prefixes: Sequence[str], *, write: bool) -> bool:
     return bool(is_equal) and all(is_equal)
 
 
+@quick_exit()
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--threads", type=int, default=1)

@@ -7,7 +7,7 @@ import click
 
 from sentinel_market.cli.main import CommandTable, LazyGroup
 from sentinel_market.utils.interrupts import repeat_lost_interrupts
-from sentinel_market.utils.startup import speed_up_imports
+from sentinel_market.utils.startup import quick_exit, speed_up_imports
 from sentinel_market.utils.version import __version__
 
 COMMANDS: Final[CommandTable] = {
@@ -30,4 +30,5 @@ def main() -> NoReturn:
     speed_up_imports()
     os.environ.setdefault("TORCH_COMPILE_DISABLE", "1")  # Compiling would take longer than the lab's jobs.
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # Waiting threads must not spin on shared cores.
-    cli.main()
+    with quick_exit():
+        cli.main()

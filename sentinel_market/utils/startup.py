@@ -2,12 +2,17 @@
 
 import atexit
 import gc
+import os
+import signal
 import sys
-from collections.abc import Mapping
-from typing import Any, Final
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, Final, NoReturn
 
 _COLLECTIONS_PER_FULL_COLLECTION: Final = 100
 _DEFAULT_THRESHOLDS: Final = gc.get_threshold()
+_UNWRITTEN_OUTPUT_CODE: Final = 120
+"""Python's own exit code if it cannot flush the output."""
 
 
 def speed_up_imports() -> None:
@@ -16,16 +21,59 @@ def speed_up_imports() -> None:
     # We decode 4-bit weights ourselves. None in `sys.modules` makes a package look absent.
     modules: dict[str, Any] = sys.modules
     modules.setdefault("bitsandbytes", None)
+    # torch's CUDA build would import these bindings for features that we don't use, and they would run `ldconfig`.
+    modules.setdefault("cuda.bindings", None)
     # torch and transformers create a million objects that live until the exit. Each full collection visits them all.
     young_threshold, middle_threshold, _ = gc.get_threshold()
     gc.set_threshold(young_threshold, middle_threshold, _COLLECTIONS_PER_FULL_COLLECTION)
-    atexit.register(gc.freeze)
 
 
 def end_startup() -> None:
-    """Collect garbage at the normal rate again, without visiting the objects that exist now."""
+    """Collect garbage at the normal rate again, without visiting the objects that exist now.
+
+    The process must end with `quick_exit` or `os._exit`.
+    """
     gc.freeze()
     gc.set_threshold(*_DEFAULT_THRESHOLDS)
+
+
+@contextmanager
+def quick_exit() -> Iterator[None]:
+    """Wrap a whole program. Its process then ends as `skip_teardown` describes, with the program's exit code."""
+    code = 1
+    try:
+        yield
+        code = 0
+    except SystemExit as error:
+        code = error.code if isinstance(error.code, int) else int(error.code is not None)
+        raise
+    except KeyboardInterrupt:
+        code = 128 + signal.SIGINT
+        raise
+    finally:
+        skip_teardown(code)
+
+
+def skip_teardown(code: int) -> None:
+    """Let this process end with `code` after its threads and exit handlers, without freeing its objects one by one.
+
+    Freeing the objects of torch and transformers takes about a second. After `gc.freeze`, Python would also free only
+    some of them, and Triton would report the others as leaks. The children of `multiprocessing` end in the same way.
+    """
+    atexit.register(_exit, code)
+
+
+def _exit(code: int) -> NoReturn:
+    atexit.unregister(_exit)
+    try:
+        atexit._run_exitfuncs()  # Python runs the newest handler first, so the older ones are still due.
+        for stream in filter(None, (sys.stdout, sys.stderr)):
+            stream.flush()
+    except OSError as error:
+        code = _UNWRITTEN_OUTPUT_CODE
+        sys.excepthook(type(error), error, None)
+    finally:
+        os._exit(code)
 
 
 def with_deterministic_settings(environment: Mapping[str, str]) -> dict[str, str]:
@@ -38,6 +86,8 @@ def with_deterministic_settings(environment: Mapping[str, str]) -> dict[str, str
         "MKL_DYNAMIC": "FALSE",
         "OMP_DYNAMIC": "FALSE",
         "CUBLAS_WORKSPACE_CONFIG": ":4096:8",
+        # torch would replace some of its CUDA kernels with ones that it compiles with whatever packages are installed.
+        "TORCH_DISABLE_NATIVE_JIT": "1",
         # No library may emulate fp32 products with TF32 or bf16.
         "ONEDNN_DEFAULT_FPMATH_MODE": "STRICT",
         "MKL_BLAS_COMPUTE_MODE": "STANDARD",
