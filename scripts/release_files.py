@@ -7,6 +7,8 @@ Each part becomes `tests/vectors/PART-VERSION.zip`. An archive that exists is ne
     network    The homes of a stopped network's operator, worker and submitter, and the results of a job and a pool.
     detector   A detector's state, the tensors that came next, and its decisions about them.
 
+Releases up to 0.29 have two more parts, which `--part` selects: `objectives` and `home`.
+
 The files name the folder in which they were written, so that is `/runs`, which the script creates and deletes. The
 keys hold only test tokens of a chain that exists nowhere else.
 
@@ -75,7 +77,7 @@ def write_runs() -> None:
     """Write the output folder `NAME`, the arguments `NAME.txt` and the record `NAME.json` of each run."""
     _write_inputs(num_layers=4)  # Two stages can then be cut in more than one way.
     for name, (stop_signal, line) in _INTERRUPTED.items():
-        arguments = f"tune {line} --max-tokens 3"
+        arguments = f"tune {line} --max-tokens 3 --yes"
         Path(f"{name}.txt").write_text(arguments)
         command = [sys.executable, "-c", _INTERRUPT, str(int(stop_signal)), *arguments.split(), "--out", name]
         subprocess.run(command, check=False)
@@ -88,24 +90,24 @@ def write_runs() -> None:
 
 
 def write_objectives() -> None:
-    """Write whole results of DPO and GRPO, which releases up to 0.29 had: adapters, and one with all weights."""
+    """Write whole results of DPO and GRPO, which releases up to 0.29 had: two adapters, and a merged model."""
     _write_inputs()
     pairs = [{"prompt": f"{number} + 1?", "chosen": str(number + 1), "rejected": "0"} for number in range(24)]
     Path("pairs.jsonl").write_text("".join(json.dumps(pair) + "\n" for pair in pairs))
-    common = "--steps 2 --learning-rate 0.05 --max-tokens 3"
+    common = "--steps 2 --learning-rate 0.05 --max-tokens 3 --yes"
     _run("home", f"tune base pairs.jsonl --objective dpo {common} --lora-rank 1 --out dpo")
-    _run("home", f"tune base pairs.jsonl --objective dpo {common} --method full --out dpo-full")
     grpo = "--objective grpo --group-size 2 --reward exact"
     _run("home", f"tune base rows.jsonl {grpo} {common} --lora-rank 1 --out grpo")
+    _run("home", f"tune base rows.jsonl {grpo} {common} --lora-rank 1 --merge --out grpo-merged")
     for name in ("dpo", "grpo"):
-        _run("home", f"model merge {name} merged --dtype float32")
+        _run("home", f"model merge {name} merged")
         Path("merged/model.safetensors").rename(f"{name}.safetensors")
         shutil.rmtree("merged")
     shutil.rmtree("home")
 
 
 def write_network() -> None:
-    """Write the homes `operator`, `worker`, `submitter` and `backer`, the results `job` and `pool`, and `facts.json`."""
+    """Write the homes of an operator and its members, the results `job` and `pool`, and `facts.json`."""
     _write_inputs()
     shutil.rmtree("base")
     _run("submitter", "key new submitter")
@@ -178,7 +180,7 @@ def _write_inputs(num_layers: int = 2) -> None:
     Path("small/config.json").write_text(json.dumps(config))
     tokenizer.save_pretrained("base")
     torch.manual_seed(0)
-    model = AutoModelForCausalLM.from_config(AutoConfig.for_model(**config), dtype=torch.bfloat16)
+    model = AutoModelForCausalLM.from_config(AutoConfig.for_model(**config), dtype=torch.bfloat16)  # type: ignore[no-untyped-call]
     model.save_pretrained("base")
     rows = [{"prompt": f"{number} + 1?", "completion": str(number + 1)} for number in range(24)]
     Path("rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
@@ -191,7 +193,10 @@ def _environment(home: str) -> dict[str, str]:
 def _run(home: str, line: str) -> Any:
     """Run a command of the person with this home, and return its JSON."""
     command = [*_SENTINEL, *line.split(), "--json"]
-    return json.loads(subprocess.run(command, env=_environment(home), stdout=subprocess.PIPE, check=True).stdout)
+    process = subprocess.run(command, env=_environment(home), stdout=subprocess.PIPE, text=True, check=False)
+    if process.returncode:
+        raise SystemExit(f"`sentinel {line}` has failed:\n{process.stdout}")
+    return json.loads(process.stdout)
 
 
 @contextmanager
@@ -218,7 +223,6 @@ PARTS: Final[dict[str, Callable[[], None]]] = {
     "detector": write_detector,
 }
 EARLY_PARTS: Final[dict[str, Callable[[], None]]] = {"objectives": write_objectives, "home": write_home}
-"""These are written only on request, for releases up to 0.29."""
 
 
 def main() -> None:
@@ -226,6 +230,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--part", action="append", choices=[*PARTS, *EARLY_PARTS], help="repeatable")
     parts = parser.parse_args().part or list(PARTS)
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # A shell's background job and its children ignore it.
     for name in [name for name in os.environ if name.startswith("SENTINEL_")]:
         del os.environ[name]
     os.environ.update(SENTINEL_HOME=str(FOLDER / "home"), SENTINEL_PASSWORD=PASSWORD, OMP_NUM_THREADS="1")

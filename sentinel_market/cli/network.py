@@ -148,6 +148,8 @@ def up(context: CommandContext, *, share: str | None, detach: bool, service: boo
     from sentinel_market.utils.logs import start_logging
 
     require_page_libraries()
+    folder = NetworkFolder.in_home(context.settings)
+    folder.require_readable()
     # Keep only the options that the user has typed. The network takes the others from its last start.
     # Testing `if value` would also drop a typed 0, as in `--fee-bps 0`.
     given = {}
@@ -160,7 +162,6 @@ def up(context: CommandContext, *, share: str | None, detach: bool, service: boo
     if service and is_temporary:
         raise ConfigError("--service needs a network that survives a restart; leave out --chain hardhat")
     if service:
-        folder = NetworkFolder.in_home(context.settings)
         stored = None if folder.temporary_file.exists() else folder.read_options()
         check_options(given, stored, share)
         context.settings.password.read()  # Fail now on a bad password file, or systemd would retry for ever.

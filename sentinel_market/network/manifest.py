@@ -32,6 +32,8 @@ STORE_URL_PATTERN: Final = r"^https?://[a-z0-9-]{1,63}(\.[a-z0-9-]{1,63})*(:[1-9
 DIGEST_DIGITS: Final = 32
 TEST_CHAIN_IDS: Final = range(7 * 10**9, 8 * 10**9)
 """`sentinel network up` gives its own test chain one of these ids."""
+_EARLY_RELEASES: Final = {"1c908436f7772388": "0.28", "1b375523adb76531": "0.29"}
+"""The releases with other contracts, by the `abi_version` of their networks."""
 
 
 def _require_all_contracts(contracts: dict[str, str]) -> dict[str, str]:
@@ -194,6 +196,12 @@ def parse_network(content: bytes, source: str) -> Network:
     try:
         return _NETWORK_ADAPTER.validate_json(content)
     except ValidationError as error:
+        for abi_version, release in _EARLY_RELEASES.items():
+            if abi_version.encode() in content:
+                raise ConfigError(
+                    f"{source} belongs to a network of release {release}, which has other contracts; use release "
+                    f"{release} for its stakes and jobs, and another SENTINEL_HOME for this release"
+                ) from None
         problems = []
         for problem in error.errors()[:5]:
             location = ".".join(map(str, problem["loc"])) or "the file"

@@ -34,6 +34,7 @@ from sentinel_market.submitter.quoting.pricing import terms_to_post
 from sentinel_market.submitter.quoting.quote import EarlierJob, Quote, make_quote, quote_continuation
 from sentinel_market.submitter.quoting.request import MarketState
 from sentinel_market.submitter.quoting.verifiers import order_by_load
+from sentinel_market.submitter.results.early_receipt import EarlyReceipt
 from sentinel_market.submitter.results.pull import add_optimizer_state, make_lost_state_error
 from sentinel_market.submitter.results.receipt import Receipt, read_receipt
 from sentinel_market.train.data.loading.sources import Data
@@ -212,7 +213,7 @@ class Client:
         earlier = read_earlier_run(folder, self._store, best=best)
         if receipt is None:  # A local run has written the folder.
             return EarlierJob(**vars(earlier))
-        if receipt.spec.train_spec != earlier.spec:
+        if receipt.train_spec != earlier.spec:
             raise ConfigError(
                 f"{folder} was modified after its job; `sentinel model verify {folder}` lists the changes"
             )
@@ -379,7 +380,7 @@ class Client:
         job_ids = sorted(self._connection.awaiting_refund)
         return [describe_refund(self.chain.market.get_job(job_id)) for job_id in job_ids]
 
-    def _add_optimizer_state(self, folder: Path, receipt: Receipt) -> None:
+    def _add_optimizer_state(self, folder: Path, receipt: Receipt | EarlyReceipt) -> None:
         is_known = self.chain.market.find_job_id(receipt.job_number) == receipt.job_id
         # The coordinator deletes a job's file together with its last checkpoint.
         if not is_known or self.coordinator.get_job_file(self.chain.market.get_job(receipt.job_id)) is None:

@@ -30,6 +30,8 @@ class SharedNetwork:
         home: The operator's SENTINEL_HOME. The logs of all programs are in `home/logs`.
         folder: The network's keys, options and chain state.
         url: The coordinator's address.
+        program: The arguments with which Python runs `sentinel`.
+        variables: More variables for the command.
     """
 
     def __init__(self, folder: Path, options: tuple[str, ...]) -> None:
@@ -39,6 +41,8 @@ class SharedNetwork:
         self.port = find_free_port()
         self.url = f"https://127.0.0.1:{self.port}"
         self.join_line = ""
+        self.program = ("-m", "sentinel_market")
+        self.variables: dict[str, str] = {}
         self._options = options
         folder.mkdir(parents=True, exist_ok=True)
 
@@ -54,8 +58,9 @@ class SharedNetwork:
 
     def start(self, host: str = "127.0.0.1") -> None:
         """Run the command, and wait for its join line."""
-        command = [sys.executable, "-m", "sentinel_market", "network", "up", "--share", host, "--port", str(self.port)]
+        command = [sys.executable, *self.program, "network", "up", "--share", host, "--port", str(self.port)]
         environment = environment_without_settings() | {"SENTINEL_HOME": str(self.home), "OMP_NUM_THREADS": "1"}
+        environment |= self.variables
         with self.log.open("w") as log:
             self.process = subprocess.Popen(
                 [*command, *self._options], stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment

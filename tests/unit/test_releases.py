@@ -42,6 +42,7 @@ RESULTS = [
     "results-0.30.0/adapter",
     "results-0.30.0/merged",
 ]
+REMOVED_OBJECTIVES = ["objectives-0.29.0/dpo", "objectives-0.29.0/grpo", "objectives-0.29.0/grpo-merged"]
 PINS = {
     12: {"peft==0.22.0", "tokenizers==0.23.3", "torch==2.13.0", "transformers==5.27.1"},
     13: {"peft==0.22.0", "tokenizers==0.23.3", "torch==2.13.0", "transformers==5.27.1"},
@@ -51,6 +52,7 @@ PINS = {
     17: {"peft==0.22.0", "tokenizers==0.23.3", "torch==2.13.0", "transformers==5.27.1"},
     18: {"peft==0.22.0", "tokenizers==0.23.3", "torch==2.13.0", "transformers==5.27.1"},
     19: {"peft==0.22.0", "tokenizers==0.23.3", "torch==2.13.0", "transformers==5.27.1"},
+    20: {"peft==0.22.0", "tokenizers==0.23.3", "torch==2.16.0", "transformers==5.27.1"},
 }
 """The pins of each numerics version. Add an entry, and never edit one."""
 
@@ -119,7 +121,7 @@ def test_a_result_matches_its_record_until_the_record_is_changed(name: str) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", RESULTS)
+@pytest.mark.parametrize("name", [*RESULTS, *REMOVED_OBJECTIVES])
 def test_a_result_evaluates_generates_and_exports(
     sentinel: CommandLine, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -183,32 +185,25 @@ def test_a_new_run_starts_from_the_adapter_of_any_objective(name: str) -> None:
     torch.testing.assert_close(started, load_file(file), rtol=0, atol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("objective", ["dpo", "grpo"])
-@pytest.mark.parametrize(
-    "command",
-    [
-        "generate FOLDER hi",
-        "evaluate FOLDER rows.jsonl",
-        "model verify FOLDER",
-        "model merge FOLDER out",
-        "model export FOLDER out",
-        "model push FOLDER owner/name",
-        "job continue FOLDER --steps 1",
-        "tune FOLDER rows.jsonl",
-    ],
-)
-def test_a_result_of_dpo_or_grpo_gets_one_sentence(sentinel: CommandLine, objective: str, command: str) -> None:
-    unpack("results-0.29.0")
-    message = sentinel.json(*command.replace("FOLDER", objective).split(), code=2)["error"]["message"]
+def test_an_adapter_of_dpo_or_grpo_merges_to_the_weights_that_its_release_gave(
+    sentinel: CommandLine, objective: str
+) -> None:
+    sentinel("model", "merge", unpack(f"objectives-0.29.0/{objective}"), "new", "--dtype", "float32")
+    sentinel("model", "verify", "new")
+    assert Path("new/model.safetensors").read_bytes() == Path(f"{objective}.safetensors").read_bytes()
+    assert f"| objective | {objective.upper()} |" in Path("new/README.md").read_text()
+    assert "release 0.29" in sentinel.json("job", "continue", "new", "--steps", 1, code=2)["error"]["message"]
+
+
+@pytest.mark.parametrize("name", REMOVED_OBJECTIVES)
+def test_a_result_of_dpo_or_grpo_is_not_continued_as_sft(sentinel: CommandLine, name: str) -> None:
+    folder = unpack(name)
+    assert find_changes(folder) == []
+    message = sentinel.json("job", "continue", folder, "--steps", 1, code=2)["error"]["message"]
+    assert f"{folder.name.partition('-')[0].upper()}, which only release 0.29 can continue" in message
     assert "--adapter" in message
-    if not command.startswith("tune"):  # That command tells any adapter that it is no model.
-        assert f"{objective.upper()}, which release 0.29 reads" in message
-
-
-@pytest.mark.usefixtures("sentinel")
-def test_an_unfinished_run_is_left_to_its_release() -> None:
-    with pytest.raises(ConfigError, match="resume it with the release that started it"):
-        plan("base", out=unpack("results-0.29.0/unfinished"))
 
 
 @pytest.mark.parametrize(
@@ -217,6 +212,7 @@ def test_an_unfinished_run_is_left_to_its_release() -> None:
         {"spec": None},
         {"spec": {"training": []}},
         {"spec": {"training": {"objective": ["dpo"]}}},
+        {"objective": "ppo"},
         {"source": 7},
         {"validation": [None]},
         {"validation": 7},

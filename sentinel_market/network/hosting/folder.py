@@ -101,6 +101,11 @@ class NetworkFolder:
                 path.unlink()
         self.temporary_file.unlink()
 
+    def require_readable(self) -> None:
+        """Raise ConfigError if this release cannot read the folder's network. Call it before any file is written."""
+        if self.coordinator_file.exists() and not self.temporary_file.exists():
+            load_network(self.coordinator_file)
+
     def holds(self, network: Network) -> bool:
         """Return whether this folder's network has the same contracts as `network`."""
         return self.coordinator_file.exists() and load_network(self.coordinator_file).contracts == network.contracts

@@ -9,7 +9,7 @@ from typing import Annotated, Final
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from sentinel_market.engine.config.spec import Digest, StartSection
+from sentinel_market.engine.config.spec import Digest, StartSection, TrainSpec
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Address, Domain, Lease, LeaseId, RoundRecord, Uint32
 from sentinel_market.protocol.messages import AuditMessage
@@ -18,6 +18,7 @@ from sentinel_market.protocol.rounds import count_steps_by_lease, plan_round
 from sentinel_market.protocol.verdict import Verdict, is_trusted, judge_run
 from sentinel_market.submitter.following.doubts import describe_job_doubts
 from sentinel_market.submitter.following.records import RecordedRound
+from sentinel_market.submitter.results.early_receipt import EarlyReceipt
 from sentinel_market.submitter.results.statement import Statement
 from sentinel_market.train.output.record import parse_result_file
 from sentinel_market.utils.errors import ConfigError
@@ -28,7 +29,7 @@ from sentinel_market.verification.unaudited import UnauditedSteps
 
 RECEIPT_FILE: Final = "receipt.json"
 _OLDEST_VERSION: Final = 35
-"""The protocol version of the oldest receipt that can be read."""
+"""A receipt of an older protocol version is an `EarlyReceipt`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -87,6 +88,11 @@ class Receipt(BaseModel):
     audits: AuditTally | None = None
     proofs: tuple[AuditMessage, ...] = ()
     predecessors: Annotated[tuple[Receipt, ...], Field(max_length=MAX_JOBS - 1, exclude_if=operator.not_)] = ()
+
+    @property
+    def train_spec(self) -> TrainSpec:
+        """The job without its rounds and audits."""
+        return self.spec.train_spec
 
     @property
     def steps(self) -> int:
@@ -204,17 +210,13 @@ class _ReceiptVersion(BaseModel):
     spec: _SpecVersion
 
 
-def read_receipt(folder: Path) -> Receipt | None:
+def read_receipt(folder: Path) -> Receipt | EarlyReceipt | None:
     """Return the receipt of a result, or None if a local run wrote the result. Raises ConfigError, SpecError."""
     path = folder / RECEIPT_FILE
     if not path.is_file():
         return None
-    if parse_result_file(path, _ReceiptVersion).spec.version < _OLDEST_VERSION:
-        raise ConfigError(
-            f"{path} is from release 0.29 or earlier, and this release cannot check it; use release 0.29 for its job, "
-            "or use the folder without a network, as with `sentinel generate`"
-        )
-    receipt = parse_result_file(path, Receipt)
+    is_early = parse_result_file(path, _ReceiptVersion).spec.version < _OLDEST_VERSION
+    receipt = parse_result_file(path, EarlyReceipt) if is_early else parse_result_file(path, Receipt)
     receipt.spec.checked()
     for earlier in receipt.predecessors:
         earlier.spec.checked()

@@ -12,6 +12,7 @@ from sentinel_market.network.chain.submitter import list_predecessors
 from sentinel_market.protocol.rounds import count_steps_by_lease
 from sentinel_market.protocol.verdict import describe_false_updates, is_trusted
 from sentinel_market.submitter.following.doubts import is_start
+from sentinel_market.submitter.results.early_receipt import EarlyReceipt
 from sentinel_market.submitter.results.receipt import RECEIPT_FILE, Receipt, list_signers, read_receipt
 from sentinel_market.submitter.results.statement import Statement
 from sentinel_market.train.output.record import BEST_FOLDER, RECORD_FILE, RunRecord, read_record
@@ -40,7 +41,7 @@ def verify_result(folder: Path, chain: ChainClient | None) -> ResultCheck:
         chain: A client of the job's chain, or None to skip the comparison with it.
 
     Raises:
-        UserError: The folder is not a result, or its receipt is damaged or too old.
+        UserError: The folder is not a result, or its receipt is damaged.
     """
     problems = find_changes(folder)
     if problems:
@@ -62,9 +63,14 @@ def verify_result(folder: Path, chain: ChainClient | None) -> ResultCheck:
     sentences = [
         f"{matches} Nobody signs the tokenizer, the losses or the README.",
         f"The weights are those of record {len(receipt.records)} of job {receipt.job_number}, after {run.steps} steps.",
-        *_describe_statement(receipt),
-        *_describe_predecessors(receipt),
     ]
+    if isinstance(receipt, EarlyReceipt):
+        unchecked = (
+            "NOT CHECKED: the pay, the audits, and that a chain has this job and these records. "
+            "The job ran on the contracts of release 0.29 or 0.28, so only that release can check them."
+        )
+        return ResultCheck(sentences=(*sentences, unchecked))
+    sentences += [*_describe_statement(receipt), *_describe_predecessors(receipt)]
     current = None
     earlier_statements = []
     false_updates = []
@@ -102,16 +108,16 @@ def verify_result(folder: Path, chain: ChainClient | None) -> ResultCheck:
     return ResultCheck(sentences=(*sentences, *receipt.warnings()), confirmed_by_chain=not unchecked_reason)
 
 
-def differences_from_receipt(folder: Path, run: RunRecord, receipt: Receipt) -> list[str]:
+def differences_from_receipt(folder: Path, run: RunRecord, receipt: Receipt | EarlyReceipt) -> list[str]:
     """Return one sentence for each difference between a result's record and its receipt. It needs no chain."""
     differences = []
-    if run.spec != receipt.spec.train_spec:
+    if run.spec != receipt.train_spec:
         differences.append(f"{RECORD_FILE} has other settings than the job in {RECEIPT_FILE}")
     if run.end != receipt.end:
         differences.append(f"{RECORD_FILE} has another checkpoint than the last record in {RECEIPT_FILE}")
     differences += _find_contradictions(receipt)
     start = receipt.spec.start
-    for earlier in reversed(receipt.predecessors):
+    for earlier in receipt.predecessors[::-1]:
         differences += [f"for job {earlier.job_number}, {problem}" for problem in _find_contradictions(earlier)]
         if earlier.steps:
             if not is_start(start, earlier.end):
@@ -124,8 +130,10 @@ def differences_from_receipt(folder: Path, run: RunRecord, receipt: Receipt) -> 
     return differences
 
 
-def _find_contradictions(receipt: Receipt) -> list[str]:
+def _find_contradictions(receipt: Receipt | EarlyReceipt) -> list[str]:
     """Return one sentence for each part of one job's receipt that does not follow from its other parts."""
+    if isinstance(receipt, EarlyReceipt):
+        return receipt.find_contradictions()
     differences = []
     try:
         for round_ in receipt.rounds():

@@ -6,7 +6,6 @@ that the run trains, and become the run's first checkpoint. The adapter may be o
 
 import math
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Final
 
@@ -28,7 +27,7 @@ from sentinel_market.train.data.tokenization.chat_template import TemplateSource
 from sentinel_market.train.data.tokenizer import read_chat_template
 from sentinel_market.train.output.blobs import decode_trained
 from sentinel_market.train.output.folder import MERGED_ADAPTER
-from sentinel_market.train.output.record import RECORD_FILE, RemovedObjectiveError, RunSources, read_record
+from sentinel_market.train.output.record import RECORD_FILE, RunSources, read_record
 from sentinel_market.train.output.run_warnings import bound_warnings
 from sentinel_market.train.output.weights import (
     ADAPTER_CONFIG_FILE,
@@ -126,8 +125,7 @@ def read_adapter(name: str) -> Adapter:
     record = None
     chat_template = read_chat_template(folder)
     if (folder / RECORD_FILE).exists():
-        with suppress(RemovedObjectiveError):  # Such a result is read like any adapter of `peft`.
-            record = read_record(folder)
+        record = read_record(folder)
         if (folder / MERGED_ADAPTER).is_dir() and not (folder / ADAPTER_FILE).exists():
             folder = folder / MERGED_ADAPTER
     if not (folder / ADAPTER_CONFIG_FILE).is_file():

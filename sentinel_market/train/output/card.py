@@ -170,13 +170,14 @@ def _settings(record: RunRecord) -> dict[str, object]:
     spec = record.spec
     model = spec.model
     training = spec.training
+    objective = "SFT" if model.is_pretrained or record.source.chat else "pretraining"
     rows: dict[str, object] = {
         "base": f"{model.name}, revision {model.revision}" if model.is_on_hub else Path(model.name).name,
         "weights of the base (SHA-256)": model.digest or "random",
         **_name_data(record.source),
         "data (BLAKE3 of the tokens)": spec.data.digest,
         "trained": _describe_trained_part(spec),
-        "objective": "SFT" if model.is_pretrained or record.source.chat else "pretraining",
+        "objective": record.objective.upper() if record.objective else objective,
     }
     if model.target_modules:
         rows["target modules"] = ", ".join(model.target_modules)

@@ -15,6 +15,7 @@ from pydantic_core import from_json
 
 from sentinel_market.engine.config.metrics import ValidationPoint
 from sentinel_market.engine.config.spec import Digest, ModelSection, StartSection, TrainSpec
+from sentinel_market.train.output.migration import SHAPE_ERRORS, RemovedObjective, migrate_record
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls, format_count
@@ -32,23 +33,7 @@ SAMPLES_FILE: Final = "samples.jsonl"
 _NOTABLE_MAJORITY: Final = 0.1
 _OMIT_UNSET: Final = Field(exclude_if=operator.not_)
 _MAX_FILE_BYTES: Final = 1 << 30
-# The fields of releases 0.28 and 0.29 that only DPO and GRPO needed, by their place in the record.
-_OLD_RECORD_FIELDS: Final = ("first_reward", "last_reward")
-_OLD_SOURCE_FIELDS: Final = ("tool_format",)
-_OLD_POINT_FIELDS: Final = ("accuracy", "reward")
-_OLD_TRAINING_FIELDS: Final = (
-    "objective",
-    "objective_args",
-    "sampling",
-    "loss_type",
-    "scale_rewards",
-    "mask_truncated_completions",
-)
 WeightType = Literal["float32", "bfloat16", "float16"]
-
-
-class RemovedObjectiveError(ConfigError):
-    """A result was trained with DPO or GRPO, by release 0.29 or an earlier one."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -148,6 +133,7 @@ class RunRecord(BaseModel):
 
     Attributes:
         version: The version of this format.
+        objective: Set if release 0.29 or an earlier one has trained with DPO or GRPO. Such a run cannot be continued.
         folder_name: The name of the folder for which the result was written, without its path, if it is known.
         end: The folder's checkpoint, as the `start` of a run that continues from it.
         first_loss: The training loss of the first step in nats, if it is known. With local steps, a round's mean.
@@ -169,6 +155,7 @@ class RunRecord(BaseModel):
     version: Literal[1] = 1
     spec: TrainSpec
     source: RunSources
+    objective: Annotated[RemovedObjective | None, _OMIT_UNSET] = None
     folder_name: Annotated[str, _OMIT_UNSET] = ""
     end: StartSection
     first_loss: float | None = None
@@ -281,7 +268,6 @@ def read_record(folder: Path) -> RunRecord:
     """Read the record of a result, which may be from release 0.28 or later.
 
     Raises:
-        RemovedObjectiveError: It is a result of DPO or GRPO.
         ConfigError: The record is missing or damaged.
         SpecError: Its spec contradicts itself.
     """
@@ -291,9 +277,8 @@ def read_record(folder: Path) -> RunRecord:
             raise ConfigError(f"the run in {folder} has no result yet; wait for it, or repeat its command to resume it")
         raise ConfigError(f"{folder} has no {RECORD_FILE}; name a folder that `sentinel tune` wrote")
     content = _read_json(path)
-    with suppress(KeyError, TypeError, AttributeError):  # The validation reports a record of another shape.
-        _drop_old_fields(content, folder)
-        _mark_old_cut(content["spec"])
+    with suppress(*SHAPE_ERRORS):
+        migrate_record(content)
     record = _validate(path, content, RunRecord)
     record.spec.checked()
     if not 0 <= record.steps <= record.spec.training.steps:
@@ -325,44 +310,12 @@ def list_result_files(folder: Path) -> dict[str, Path]:
 def digest_file(path: Path) -> str:
     """Return the BLAKE3 digest of a file of any size."""
     with path.open("rb") as file:
-        return hashlib.file_digest(file, blake3).hexdigest()  # type: ignore[arg-type]
+        return hashlib.file_digest(file, blake3).hexdigest()  # type: ignore[type-var]
 
 
 def _dump_with_checksum(content: dict[str, Any]) -> bytes:
     checksum = digest_blob(json.dumps(content).encode())
     return json.dumps({**content, "checksum": checksum}, indent=1).encode() + b"\n"
-
-
-def _drop_old_fields(content: Any, folder: Path) -> None:
-    """Remove the fields that releases 0.28 and 0.29 wrote for DPO and GRPO. Raises RemovedObjectiveError."""
-    training = content["spec"]["training"]
-    objective = training.get("objective", "sft")
-    if objective in ("dpo", "grpo"):
-        raise RemovedObjectiveError(
-            f"{folder} is a result of {objective.upper()}, which release 0.29 reads and this release does not; "
-            "peft, TRL and --adapter still load its adapter (see docs/trl.md)"
-        )
-    if objective != "sft":  # The validation then refuses the field.
-        return
-    sections = [
-        (content, _OLD_RECORD_FIELDS),
-        (content["source"], _OLD_SOURCE_FIELDS),
-        (training, _OLD_TRAINING_FIELDS),
-    ]
-    sections += [(point, _OLD_POINT_FIELDS) for point in content["validation"]]
-    for section, names in sections:
-        for name in names:
-            section.pop(name, None)
-
-
-def _mark_old_cut(spec: Any) -> None:
-    """Keep the cut of a fully trained pipeline of release 0.28 or 0.29.
-
-    The planner now gives every pipeline local steps, also in a local run. So a pipeline without them is old.
-    """
-    is_old_pipeline = spec["parallelism"]["stages"] > 1 and not spec["training"].get("local_steps")
-    if is_old_pipeline and spec["model"]["method"] == "full":
-        spec["model"]["even_cut"] = True
 
 
 def _read_json(path: Path) -> Any:

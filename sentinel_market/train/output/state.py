@@ -10,6 +10,7 @@
 The folder may come from a stranger. So it must have no links, and no path or code is ever taken from it.
 """
 
+import json
 import os
 import re
 import shutil
@@ -19,13 +20,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Self
 
-from pydantic import BaseModel, ConfigDict, JsonValue, ValidationError, model_validator
+from pydantic import BaseModel, ConfigDict, JsonValue, model_validator
+from pydantic_core import from_json
 from safetensors import SafetensorError
 
 from sentinel_market.engine.config.metrics import StepMetrics, ValidationPoint, find_best
 from sentinel_market.engine.config.spec import ComputeClass, Digest, TrainingSection, TrainSpec
 from sentinel_market.train.output.blobs import BLOBS_FOLDER, list_checkpoint_blobs, read_checkpoint_blobs
 from sentinel_market.train.output.folder import STAGING_PREFIX, require_empty_folder, require_writable
+from sentinel_market.train.output.migration import SHAPE_ERRORS, migrate_state
 from sentinel_market.train.output.record import CHECKPOINT_PREFIX, RECORD_FILE, SAMPLES_FILE, STATE_FOLDER
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, MalformedError, SpecError
@@ -141,9 +144,17 @@ class RunFolder:
         if not self._state_file.is_file() or self._state_file.stat().st_size > _MAX_STATE_BYTES:
             raise self._damage_error()
         try:
-            return RunState.model_validate_json(self._state_file.read_bytes())
-        except ValidationError, SpecError:
+            content = from_json(self._state_file.read_bytes())
+            objective = migrate_state(content)
+            state = RunState.model_validate_json(json.dumps(content))  # The strict sections take their types from JSON.
+        except (ValueError, SpecError, *SHAPE_ERRORS):
             raise self._damage_error() from None
+        if objective:
+            raise ConfigError(
+                f"{self.path} has an unfinished run of {objective.upper()}; resume it with release 0.29, "
+                "whose result this release reads, or name a new or empty folder"
+            )
+        return state
 
     def read_blobs(self, spec: TrainSpec, checkpoint: str) -> list[Blob]:
         """Return the blobs of a saved checkpoint, with the manifest last. Raises ConfigError if one is damaged."""

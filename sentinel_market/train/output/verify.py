@@ -30,10 +30,13 @@ from sentinel_market.train.output.record import (
 from sentinel_market.utils.errors import MalformedError, UserError
 
 _NOT_IN_CHECKPOINT: Final = re.compile(
-    r"README\.md|loss\.csv|generation_config\.json|tokenizer(_config)?\.json|tokenizer\.model"
-    rf"|(\w+/)?[\w-]+\.jinja|\w+\.jsonl|receipt\.json|{BLOBS_FOLDER}/[0-9a-f]{{64}}"
+    r"README\.md|(loss|reward)\.csv|generation_config\.json|tokenizer(_config)?\.json|tokenizer\.model"
+    rf"|(\w+/)?[\w-]+\.jinja|\w+\.jsonl|rollouts/step-\d+\.jsonl|receipt\.json|{BLOBS_FOLDER}/[0-9a-f]{{64}}"
 )
-"""The files that a result may have besides its weights. Any other could change what `transformers` loads."""
+"""The files that a result may have besides its weights. Any other could change what `transformers` loads.
+
+The rewards and the rollouts are those of GRPO, which releases up to 0.29 had.
+"""
 _BLOB: Final = re.compile(rf"({BEST_FOLDER}/)?{BLOBS_FOLDER}/[0-9a-f]{{64}}")
 """The optimizer state may be added to a result. A blob is read only by a digest that leads back to the record."""
 

@@ -101,6 +101,11 @@ def read_earlier_run(result: Path, store: RunStore, *, best: bool = False) -> Ea
 def find_start_folder(folder: Path, *, best: bool) -> Path:
     """Return the result itself or its best checkpoint, as `read_earlier_run` chooses. Raises ConfigError."""
     last = read_record(folder)
+    if last.objective:
+        raise ConfigError(
+            f"{folder} is a result of {last.objective.upper()}, which only release 0.29 can continue; "
+            "start a new run with it as --adapter or as the model, or use TRL (see docs/trl.md)"
+        )
     if last.continues_from_best and not last.has_best:
         raise ConfigError(f"the run in {folder} is no success, and its best checkpoint is missing; get it again")
     if (best or last.continues_from_best) and last.has_best:
