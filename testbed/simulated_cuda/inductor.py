@@ -12,28 +12,13 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from importlib.util import find_spec
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any, Final
+from typing import Any
 from unittest.mock import patch
 
 import torch
 
 from testbed.simulated_cuda import state
 from testbed.simulated_cuda.build import unavailable
-
-_CARD: Final = {
-    "name": "Simulated GPU",
-    "gcnArchName": "",  # Inductor's cache keys ask for it where torch has no version of CUDA.
-    "major": 8,
-    "minor": 9,
-    "multi_processor_count": 128,
-    "regs_per_multiprocessor": 65_536,
-    "max_threads_per_multi_processor": 1536,
-    "max_threads_per_block": 1024,
-    "warp_size": 32,
-    "L2_cache_size": 72 << 20,
-    "total_memory": 24 << 30,
-}
 
 
 def require_triton() -> None:
@@ -80,13 +65,12 @@ def generate_triton() -> Iterator[list[str]]:
     def allocate(shape: Any, strides: Any, dtype: torch.dtype) -> torch.Tensor:
         return torch.empty_strided(shape, strides, dtype=dtype, device="cuda")
 
-    card = SimpleNamespace(**_CARD)
     with ExitStack() as stack:
         for patcher in (
             patch.object(AsyncCompile, "triton", load_kernel),
             patch.object(torch._C._dynamo.guards, "_empty_strided_cuda", allocate),
             patch.object(torch._C, "_cuda_getCurrentRawStream", lambda _index: 0, create=True),
-            patch.object(torch.cuda, "get_device_properties", lambda _device=None: card),
+            patch("torch._inductor.runtime.triton_helpers.set_driver_to_gpu", lambda: None),
             patch("torch.utils._triton.triton_hash_with_backend", lambda: "simulated"),
             torch._inductor.config.patch(force_disable_caches=True),
         ):
@@ -101,10 +85,11 @@ def compile_to_ptx(source: str) -> str:
 
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "kernel.py")  # Triton reads a kernel's source from its file.
-        path.write_text(source.replace("triton_helpers.set_driver_to_gpu()", ""))
+        path.write_text(source)
         (tuner,) = (value for value in runpy.run_path(str(path)).values() if hasattr(value, "triton_meta"))
         config = tuner.configs[0]
         meta = tuner._create_compile_meta(config)
         program = triton.compiler.ASTSource(tuner.fn, meta["signature"], meta["constants"], meta["configs"][0])
-        target = GPUTarget("cuda", 10 * _CARD["major"] + _CARD["minor"], _CARD["warp_size"])
+        card = torch.cuda.get_device_properties()
+        target = GPUTarget("cuda", 10 * card.major + card.minor, card.warp_size)
         return triton.compile(program, target=target, options=tuner._create_compile_options(config, meta)).asm["ptx"]

@@ -125,7 +125,17 @@ def _get_properties(_device: object = None) -> SimpleNamespace:
     _initialize()
     major, minor = (8, 9) if state.gpu.has_bf16 else (7, 5)
     return SimpleNamespace(
-        name="Simulated GPU", major=major, minor=minor, multi_processor_count=128, total_memory=state.gpu.memory_bytes
+        name="Simulated GPU",
+        major=major,
+        minor=minor,
+        total_memory=state.gpu.memory_bytes,
+        # Inductor tunes its kernels to these figures, which are those of an RTX 4090.
+        multi_processor_count=128,
+        regs_per_multiprocessor=65_536,
+        max_threads_per_multi_processor=1536,
+        max_threads_per_block=1024,
+        warp_size=32,
+        L2_cache_size=72 << 20,
     )
 
 

@@ -54,6 +54,7 @@ def compile_with_defaults() -> None:
     def compute(x: Tensor) -> Tensor:
         return (x * x + 1) / x * len(x)
 
+    torch.use_deterministic_algorithms(False)  # This mode alone makes inductor keep products and sums apart.
     torch.compile(compute, dynamic=True)(torch.empty(9999, device="cuda"))
 
 
