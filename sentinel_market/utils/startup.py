@@ -5,6 +5,7 @@ import gc
 import os
 import signal
 import sys
+import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final, NoReturn
@@ -33,6 +34,10 @@ def end_startup() -> None:
 
     The process must end with `quick_exit` or `os._exit`.
     """
+    # Even a hidden progress bar, as in torch's compiler, would create a semaphore, and a process that tracks it. That
+    # process reports a leak after `os._exit` or a kill. Our processes share no bars.
+    if (progress := sys.modules.get("tqdm")) is not None:
+        progress.tqdm.set_lock(threading.RLock())
     gc.freeze()
     gc.set_threshold(*_DEFAULT_THRESHOLDS)
 

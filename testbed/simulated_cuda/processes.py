@@ -122,8 +122,10 @@ def _answer(
     connection: Connection, gpu: Gpu, environment: dict[str, str], function: Callable[..., Any], args: Any, kwargs: Any
 ) -> NoReturn:
     from sentinel_market.engine.compute.classes import apply_settings
+    from sentinel_market.utils.startup import end_startup
     from testbed.simulated_cuda import runtime
 
+    end_startup()
     gc.enable()
     os.environ.clear()
     os.environ.update(environment)

@@ -108,3 +108,16 @@ import torch
 print([name for name in torch._C._dispatch_get_all_op_names() if name.startswith("_native::") and "triton" in name])
 """
     assert run_python("-c", code).stdout == "[]\n"
+
+
+def test_a_child_that_has_run_a_graph_leaves_no_semaphore() -> None:
+    code = """
+import os, torch
+from sentinel_market.utils.startup import end_startup
+
+end_startup()
+torch.fx.Interpreter(torch.fx.symbolic_trace(torch.nn.ReLU())).run(torch.ones(1))  # as the compiler does
+os._exit(0)
+"""
+    done = run_python("-c", code)
+    assert (done.returncode, done.stderr) == (0, "")
