@@ -111,6 +111,7 @@ def test_a_job_file_is_read_for_display(files: Path) -> None:
     assert spec.train_spec == read_record(files / "result").spec
 
 
+@pytest.mark.slow
 def test_the_keys_open(home: Path) -> None:
     (stored,) = json.loads(home.with_name("keys.json").read_text())
     (listed,) = CommandLine(home).json("key", "list")
