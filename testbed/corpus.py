@@ -1,7 +1,10 @@
-"""Data and a model that need no download: the bytes of Python's standard library, and a small Llama."""
+"""Data and a model that need no download: the bytes of Python source code, and a small Llama.
 
-import os
-import sysconfig
+`corpus.zst` holds this project's Python files as of release 0.30.0, in a shuffled order, with a zero byte between two
+files. It never changes, so that seeded results depend neither on the interpreter nor on today's code.
+"""
+
+from compression import zstd
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -15,7 +18,7 @@ from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.corpus.sequences import Corpus, Sequences
 from sentinel_market.engine.models.architecture import with_architecture
 
-_SKIPPED_FOLDERS = frozenset({"test", "tests", "idlelib", "lib2to3", "site-packages", "dist-packages", "__pycache__"})
+_CORPUS_FILE = Path(__file__).with_name("corpus.zst")
 _VALIDATION_PERCENT = 5
 
 Tokens = NDArray[np.integer[Any]]
@@ -53,13 +56,13 @@ class ByteCorpus:
 
 
 @cache
-def standard_library(max_bytes: int = 400_000) -> ByteCorpus:
-    """Return the first bytes of the running Python's own sources. About 5 % of it is held out, in whole files."""
+def python_sources(max_bytes: int = 400_000) -> ByteCorpus:
+    """Return the first bytes of the corpus, which has 7.8 MB. About 5 % of it is held out, in whole files."""
     train: list[bytes] = []
     validation: list[bytes] = []
     num_bytes = 0
-    for path in _stdlib_files(Path(sysconfig.get_paths()["stdlib"])):
-        piece = path.read_bytes()[: max_bytes - num_bytes]
+    for source in zstd.decompress(_CORPUS_FILE.read_bytes()).split(b"\0"):
+        piece = source[: max_bytes - num_bytes]
         num_bytes += len(piece)
         # A file is held out if at least half of it fits into the validation share.
         validation_bytes = sum(map(len, validation))
@@ -73,15 +76,6 @@ def standard_library(max_bytes: int = 400_000) -> ByteCorpus:
         train=np.frombuffer(b"".join(train), dtype=np.uint8),
         validation=np.frombuffer(b"".join(validation), dtype=np.uint8),
     )
-
-
-def _stdlib_files(root: Path) -> list[Path]:
-    """Return the source files, sorted by their path below the library, so that its location does not matter."""
-    paths: list[Path] = []
-    for folder, subfolders, files in os.walk(root):
-        subfolders[:] = [name for name in subfolders if name not in _SKIPPED_FOLDERS]
-        paths += [Path(folder, name) for name in files if name.endswith(".py")]
-    return sorted(paths, key=lambda path: path.relative_to(root).as_posix())
 
 
 def _cut_into_sequences(tokens: Tokens, seq_len: int) -> Sequences:

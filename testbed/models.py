@@ -22,7 +22,7 @@ from sentinel_market.engine.models.families import FAMILIES, parse_config
 from sentinel_market.engine.models.layout import get_parameter_specs
 from sentinel_market.engine.models.store import store_folder
 from sentinel_market.protocol.job import JobSpec, RoundsSection
-from testbed.corpus import standard_library
+from testbed.corpus import python_sources
 from testbed.workloads import store_weights
 
 _SIZES = {
@@ -283,7 +283,7 @@ def with_corpus(spec: JobSpec, corpus: Corpus) -> JobSpec:
 
 def chats() -> Corpus:
     """Return sequences of 16 positions like packed chats: two documents, no loss on their prompts, then padding."""
-    rows = standard_library().corpus(16).train
+    rows = python_sources().corpus(16).train
     tokens, targets = rows.tokens[:512].clone(), rows.targets[:512].clone()
     for row in range(len(tokens)):
         second, end = 5 + row % 3, 12 + row % 5

@@ -14,7 +14,7 @@ from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.models.base_model import identify_weights, require_base_model, resolve_model
 from sentinel_market.engine.values.batches import Batch, make_batch
-from testbed.corpus import small_llama, standard_library
+from testbed.corpus import python_sources, small_llama
 from testbed.preparing import prepare_with
 
 REAL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -52,7 +52,7 @@ def tiny_workload(steps: int, *, bits: int = 8, seed: int = 0, num_layers: int =
     """Return a Llama of width 32, which learns Python source code from random weights."""
     section = small_llama(dim=32, num_layers=num_layers, num_heads=4, num_kv_heads=2, ffn_dim=96, seq_len=32)
     config = make_training_config(learning_rate=0.01, steps=steps, microbatch_size=4, bits=bits, seed=seed)
-    return Workload(section, standard_library().corpus(section.seq_len), config)
+    return Workload(section, python_sources().corpus(section.seq_len), config)
 
 
 def tiny_base(family: str, method: Literal["lora", "full"]) -> ModelSection:

@@ -19,7 +19,7 @@ from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.row_check import measure_gradient_rows
-from testbed.corpus import small_llama, standard_library
+from testbed.corpus import python_sources, small_llama
 from testbed.models import load_test_model, make_job_spec
 from testbed.rounds import train_round
 
@@ -48,7 +48,7 @@ def measure_run(recipe: str, *, steps: int, learning_rate: float, portable: bool
     settings = {"batch_size": 2, "microbatch_size": 2, "weight_decay": 0.1} | RECIPES[recipe]
     spec = make_job_spec(section, replicas=REPLICAS, steps=steps, learning_rate=learning_rate, **settings)
     config = training_config(spec)
-    corpus = standard_library().corpus(section.seq_len)
+    corpus = python_sources().corpus(section.seq_len)
     model = StageModel(section, precision=config.precision, portable=portable)
     state = Checkpoint.initial(model, spec.seed)
     counts = [measure_gradient_rows([model], [state.weights], corpus.train, config=config)]
@@ -73,7 +73,7 @@ def measure_pretrained(name: str) -> None:
     from transformers import AutoTokenizer
 
     model = StageModel(load_test_model(name, method="full", seq_len=128))
-    text = standard_library().train[:4000].tobytes().decode(errors="ignore")
+    text = python_sources().train[:4000].tobytes().decode(errors="ignore")
     tokenizer: Any = AutoTokenizer.from_pretrained(name)
     tokens = torch.tensor([tokenizer.encode(text)[:129]], dtype=torch.int32)
     rows = Sequences(tokens[:, :-1], tokens[:, 1:])

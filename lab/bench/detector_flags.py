@@ -12,7 +12,7 @@ import torch
 from lab.bench.mesh import Mesh, Setup, load_novels
 from lab.harness.tables import print_table
 from sentinel_detector import Detector
-from testbed.corpus import standard_library
+from testbed.corpus import python_sources
 
 _COLUMNS: Final = (
     "workers in a stage",
@@ -29,7 +29,7 @@ _CASES: Final = ((8, False), (3, False), (1, False), (1, True))
 
 
 def run_honestly(setup: Setup, *, restarts_warmup: bool) -> list[object]:
-    """Train on novels for half of the steps, and then on Python's sources. Return one row of the table."""
+    """Train on novels for half of the steps, and then on Python source code. Return one row of the table."""
     torch.set_num_threads(1)
     detector = Detector(history_size=sys.maxsize, seed=setup.seed)
     mesh = Mesh(setup, detector)
@@ -38,7 +38,7 @@ def run_honestly(setup: Setup, *, restarts_warmup: bool) -> list[object]:
     early_flags = sum(observation.is_flagged for observation in detector.history)
     if restarts_warmup:
         detector.restart_warmup()
-    mesh.train(torch.tensor(standard_library(2_000_000).train), setup.steps - mesh.step)
+    mesh.train(torch.tensor(python_sources(2_000_000).train), setup.steps - mesh.step)
 
     flags = sum(observation.is_flagged for observation in detector.history)
     checked = sum(bool(observation.thresholds) for observation in detector.history)

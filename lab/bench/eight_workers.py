@@ -21,7 +21,7 @@ from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.steps.step import evaluate
 from sentinel_market.engine.values.batches import make_batch
-from testbed.corpus import standard_library
+from testbed.corpus import python_sources
 from testbed.rounds import train_round
 
 _WORKERS: Final = 8
@@ -56,7 +56,7 @@ def measure(trial: Trial, corpus: Corpus) -> float:
 
 def compare(seeds: list[int], *, rounds: int) -> Iterator[list[object]]:
     """Yield a row for each seed."""
-    corpus = standard_library(8_000_000).corpus(SEQ_LEN)
+    corpus = python_sources(8_000_000).corpus(SEQ_LEN)
     for seed in seeds:
         whole = Trial(
             recipe="muon",

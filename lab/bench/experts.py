@@ -1,6 +1,6 @@
 """Compare a swarm's mixture of experts with a dense model that has as many active parameters.
 
-Both read Python's standard library from random weights, in the rounds of `lab.bench.learning`. An expert's load is the
+Both read Python source code from random weights, in the rounds of `lab.bench.learning`. An expert's load is the
 number of validation tokens that it gets, divided by the mean of its layer. It is measured in `transformers`, on the
 exported model. The coefficient 0 switches the load-balancing loss off.
 """
@@ -26,7 +26,7 @@ from sentinel_market.engine.stages.model import StageModel
 from sentinel_market.engine.steps.step import evaluate
 from sentinel_market.engine.values.batches import make_batch
 from sentinel_market.train.output.weights import trained_tensors, write_full_model
-from testbed.corpus import standard_library
+from testbed.corpus import python_sources
 
 _SEQ_LEN: Final = 32
 _VALIDATION_ROWS: Final = 1024
@@ -83,7 +83,7 @@ def measure(trial: Trial, settings: dict[str, Any], corpus: Corpus) -> list[obje
 
 def compare_models(arguments: argparse.Namespace) -> Iterator[list[object]]:
     """Yield a row for each seed and model."""
-    corpus = standard_library(8_000_000).corpus(_SEQ_LEN)
+    corpus = python_sources(8_000_000).corpus(_SEQ_LEN)
     models = {"dense": _DENSE}
     for coefficient in arguments.coefficients:
         models[f"mixture, coefficient {coefficient:g}"] = _MIXTURE | {"router_aux_loss_coef": coefficient}

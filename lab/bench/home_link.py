@@ -37,7 +37,7 @@ from sentinel_market.protocol.market import Job
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import FatalError
 from sentinel_market.utils.mapped import Blob
-from testbed.corpus import standard_library
+from testbed.corpus import python_sources
 from testbed.cutting_proxy import CuttingProxy, Exchange
 from testbed.network import SUBMITTER, WITHOUT_FEES, LabNetwork
 from testbed.ports import find_free_port
@@ -205,7 +205,7 @@ def measure(directory: Path, *, store: str, checkpoint_mb: int = 105, cut_mb: in
             to_store.append(stack.enter_context(CuttingProxy(seaweed.port, cut_after=cut_after)))
             options |= {"blobs": seaweed.create_prefix(), "store_url": to_store[0].url}
         network = stack.enter_context(LabNetwork(directory / "network", options=options))
-        data = standard_library().corpus(spec.model.seq_len).to_bytes()
+        data = python_sources().corpus(spec.model.seq_len).to_bytes()
         run = _Run(network, post_job(network, spec, data, start=start), proxies, forgets=forget)
 
         run.start(VERIFIER, ["lab.bench.paced", "verifier", VERIFIER, "0"])

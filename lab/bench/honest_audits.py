@@ -30,7 +30,7 @@ from sentinel_market.node.process.job_process import JobProcess, native_class
 from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.utils.memory import free_memory
 from sentinel_market.verification.replay import ReplicaClaim, replay_replica
-from testbed.corpus import standard_library
+from testbed.corpus import python_sources
 from testbed.rounds import claim_round
 from testbed.workloads import commands_workload, tiny_base
 
@@ -74,7 +74,7 @@ def _make_run(
 
 def tiny_runs(steps: int) -> Iterator[Run]:
     """Yield LoRA, and full training in a pipeline, for each family, precision and number of threads."""
-    text = standard_library().corpus(_SEQ_LEN)
+    text = python_sources().corpus(_SEQ_LEN)
     for family in FAMILIES:
         lora = replace(tiny_base(family, "lora"), seq_len=_SEQ_LEN)
         full = replace(tiny_base(family, "full"), seq_len=_SEQ_LEN)

@@ -1,6 +1,6 @@
 """Measure how much a swarm learns from its tokens, and how many it needs for the validation loss of one card.
 
-A small Llama reads Python's standard library from random weights. The rounds are those of a local run, with its
+A small Llama reads Python source code from random weights. The rounds are those of a local run, with its
 quantization, merge and loss check. Each combination of recipe, rounds, learning rate and seed is one run, with a
 complete schedule of its own.
 
@@ -42,7 +42,7 @@ from sentinel_market.engine.steps.step import compute_gradient, evaluate
 from sentinel_market.engine.values.batches import make_batch
 from sentinel_market.engine.values.codecs.gradients import quantize_gradient
 from sentinel_market.train.optimizer import apply_gradient, make_decay_mask, with_moments
-from testbed.corpus import small_llama, standard_library
+from testbed.corpus import python_sources, small_llama
 from testbed.rounds import train_round
 
 SEQ_LEN: Final = 32
@@ -206,7 +206,7 @@ def interpolate_tokens(losses: dict[int, float], loss: float) -> float | None:
 
 def compare_recipes(arguments: argparse.Namespace) -> Iterator[list[object]]:
     """Yield a row for each run. A swarm is compared with the card that has its seed."""
-    corpus = standard_library(8_000_000).corpus(SEQ_LEN)
+    corpus = python_sources(8_000_000).corpus(SEQ_LEN)
     names = ("replicas", "batch_size", "local_steps", "layers", "slowest", "bits")
     shared = {name: getattr(arguments, name) for name in names}
     card_settings = shared | {

@@ -35,7 +35,7 @@ from sentinel_market.engine.steps.round import compute_update
 from sentinel_market.engine.steps.step import mean_loss, run_passes
 from sentinel_market.engine.values.batches import Batch, make_batch
 from sentinel_market.engine.values.codecs.gradients import quantize_gradient
-from testbed.corpus import small_llama, standard_library
+from testbed.corpus import python_sources, small_llama
 from testbed.models import make_job_spec
 from testbed.pipeline import evaluate_loss
 from testbed.workloads import Workload, store_weights
@@ -201,7 +201,7 @@ def fine_tune(pretrained: Swarm) -> Swarm:
         section, _ = resolve_model(ModelSection(name=folder, method="lora", lora_rank=4, seq_len=MODEL.seq_len))
         section = store_weights(section)
     upper = torch.tensor(list(bytes(range(256)).upper())).numpy()
-    text = standard_library(2_000_000)
+    text = python_sources(2_000_000)
     text = replace(text, train=upper[text.train], validation=upper[text.validation])
     return Swarm(section, text.corpus(MODEL.seq_len), learning_rate=3e-3)
 
@@ -237,7 +237,7 @@ def main() -> None:
     parser.add_argument("parts", nargs="+", choices=["last", "late", "middle", "always", "lora"])
     parts = parser.parse_args().parts
     torch.set_num_threads(1)
-    swarm = Swarm(MODEL, standard_library(2_000_000).corpus(MODEL.seq_len), learning_rate=0.016, optimizer="muon")
+    swarm = Swarm(MODEL, python_sources(2_000_000).corpus(MODEL.seq_len), learning_rate=0.016, optimizer="muon")
     report_honest("Pretraining", swarm)
     for part, index in (("last", ROUNDS - 1), ("middle", ROUNDS // 2)):
         if part in parts:

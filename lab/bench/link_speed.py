@@ -38,7 +38,7 @@ from sentinel_market.submitter.quoting.job_time import JobWorkload
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.request import JobPlan
 from sentinel_market.utils.errors import FatalError
-from testbed.corpus import standard_library
+from testbed.corpus import python_sources
 from testbed.job_requests import CONFIGS, SEQ_LEN, llama_config, make_large_request
 from testbed.machines import MACHINES
 from testbed.network import WITHOUT_FEES, LabNetwork
@@ -114,7 +114,7 @@ def time_steps(plan: JobPlan, channels: int, *, num_steps: int, run: str) -> lis
         proxies = [stack.enter_context(ShapingProxy(port, **link)) for _ in range(STAGES if has_links else 0)]
         with _enlarge_relay():
             network = stack.enter_context(LabNetwork(directory, options={**WITHOUT_FEES, "port": port}))
-        post_job(network, spec, standard_library().corpus(SEQ_LEN).to_bytes())
+        post_job(network, spec, python_sources().corpus(SEQ_LEN).to_bytes())
         network.start_program(VERIFIER, ["lab.bench.paced_stage", "verifier", VERIFIER], num_peers=STAGES)
         stack.callback(network.kill, VERIFIER)
         for stage in range(STAGES):

@@ -51,7 +51,7 @@ from sentinel_market.protocol.settlement import PERIODS_PER_SLOT
 from sentinel_market.utils import mapped
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.verification.qualifying import compute_qualifying_claim
-from testbed.corpus import small_llama, standard_library
+from testbed.corpus import python_sources, small_llama
 from testbed.network import PASSWORD, WITHOUT_FEES, LabNetwork
 from verifier import service as verifier_service
 from verifier.device import DeviceLock
@@ -100,7 +100,7 @@ def measure(spec: JobSpec, *, in_memory: bool) -> dict[str, list[int]]:
     """Run the job until the judge has ruled, and return the results of `watch_peaks` by role."""
     options = {**WITHOUT_FEES, "contact_seconds": _PATIENCE_SECONDS, "grace_minutes": 120, "slashable_minutes": 240}
     with tempfile.TemporaryDirectory() as folder, LabNetwork(Path(folder), verifiers=2, options=options) as network:
-        data = standard_library().corpus(spec.model.seq_len).to_bytes()
+        data = python_sources().corpus(spec.model.seq_len).to_bytes()
         running = RunningJob(network, spec, post_job(network, spec, data), 0.0)
         network.add_staked_party(_WORKER)
         for name in _ROLES.values():
@@ -120,7 +120,7 @@ def measure(spec: JobSpec, *, in_memory: bool) -> dict[str, list[int]]:
 def measure_one_step(spec: JobSpec) -> dict[str, list[int]]:
     """Take a local step and an outer step in this process and its child, and return the result of `watch_peaks`."""
     config = training_config(spec)
-    corpus = standard_library().corpus(spec.model.seq_len)
+    corpus = python_sources().corpus(spec.model.seq_len)
     with watch_peaks({"worker": os.getpid()}) as peaks, JobProcess(spec, [0], Devices(), role="worker") as process:
         [stage] = process.stages
         state = Checkpoint.initial(stage, spec.seed)

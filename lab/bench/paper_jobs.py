@@ -31,7 +31,7 @@ from sentinel_market.protocol.market import LeaseId, RoundRecord
 from sentinel_market.protocol.messages import Message, RoundMessage, Signed, ValidationLossMessage, sign_message
 from sentinel_market.protocol.settlement import PERIODS_PER_SLOT
 from sentinel_market.utils.errors import FatalError
-from testbed.corpus import small_llama, standard_library
+from testbed.corpus import python_sources, small_llama
 from testbed.honest import build_stages
 from testbed.rounds import train_round
 from testbed.scripted_job import ScriptedJob
@@ -100,7 +100,7 @@ class Setup:
 
 def load_corpus() -> Corpus:
     """Return the data of all jobs."""
-    return standard_library().corpus(SEQ_LEN)
+    return python_sources().corpus(SEQ_LEN)
 
 
 def train_clean(setup: Setup, steps: int) -> dict[int, float]:

@@ -24,7 +24,7 @@ from sentinel_market.node.process.job_process import native_class
 from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
 from sentinel_market.protocol.market import Job, Terms
 from sentinel_market.utils.mapped import Blob
-from testbed.corpus import standard_library
+from testbed.corpus import python_sources
 from testbed.network import PASSWORD, SUBMITTER, LabNetwork
 from testbed.workloads import store_weights
 
@@ -115,8 +115,8 @@ def make_spec(
     replicas: int = 1,
     **training: Any,
 ) -> JobSpec:
-    """Return a job on `standard_library`. Unless `training` says otherwise, a step has one sequence and 2 bits."""
-    data = standard_library().corpus(model.seq_len)
+    """Return a job on `python_sources`. Unless `training` says otherwise, a step has one sequence and 2 bits."""
+    data = python_sources().corpus(model.seq_len)
     defaults: dict[str, Any] = {"batch_size": 1, "microbatch_size": 1, "bits": 2, "learning_rate": 1e-5}
     defaults |= {"eval_steps": training["steps"], "eval_sequences": 1, "local_steps": rounds.steps}
     return JobSpec(
@@ -134,7 +134,7 @@ def make_spec(
 @contextmanager
 def run_job(spec: JobSpec, *, pace: float) -> Iterator[RunningJob]:
     """Start a job of `make_spec` with its verifier, and a worker for each slot. A step takes `pace` seconds or more."""
-    data = standard_library().corpus(spec.model.seq_len)
+    data = python_sources().corpus(spec.model.seq_len)
     with tempfile.TemporaryDirectory() as directory, LabNetwork(Path(directory)) as network:
         running = RunningJob(network, spec, post_job(network, spec, data.to_bytes()), pace)
         for name in (VERIFIER, *(f"worker-{slot}" for slot in range(spec.parallelism.replicas))):

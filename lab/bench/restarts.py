@@ -25,7 +25,7 @@ from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.inputs import train_batch, validation_batch
 from sentinel_market.engine.steps.step import evaluate
 from sentinel_market.submitter.quoting.rounds import choose_round_steps
-from testbed.corpus import standard_library
+from testbed.corpus import python_sources
 from testbed.rounds import train_round
 
 _LORA_STEPS: Final = 100
@@ -76,7 +76,7 @@ def compare_fine_tunes(local_steps: int | None, seed: int) -> list[object]:
 def compare_pretraining(optimizer: Optimizer, local_steps: int | None, seed: int) -> list[object]:
     """Return the row of `adamw` or `muon`."""
     local_steps = local_steps or choose_round_steps(_TOY_STEPS, optimizer)
-    corpus = standard_library(8_000_000).corpus(learning.SEQ_LEN)
+    corpus = python_sources(8_000_000).corpus(learning.SEQ_LEN)
     trial = learning.Trial(
         recipe=optimizer,
         replicas=1,

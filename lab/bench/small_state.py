@@ -1,6 +1,6 @@
 """Measure what the small state of local steps, and updates of 1 bit, cost in learning.
 
-Four replicas of a Llama of 0.56M weights learn Python's standard library from random weights with Muon. The result of
+Four replicas of a Llama of 0.56M weights learn Python source code from random weights with Muon. The result of
 the fp32 control then goes on with English prose, at a rate at which a step is smaller than a code of the weights.
 Both schedules decay to zero. The rounds are those of a local run, with its quantization, merge and loss check.
 
@@ -25,7 +25,7 @@ from lab.harness.local_state import fp32_state, nearest_rounding
 from sentinel_market.engine.config.spec import GradientBits, TrainSpec
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.stages.model import StageModel
-from testbed.corpus import ByteCorpus, small_llama, standard_library
+from testbed.corpus import ByteCorpus, python_sources, small_llama
 
 MODEL: Final = small_llama(dim=128, num_layers=3, num_heads=4, num_kv_heads=4, ffn_dim=256, seq_len=32)
 PRETRAINING: Final = Trial(recipe="muon", replicas=4, batch_size=8, local_steps=16, rounds=20, rate=0.006, seed=0)
@@ -70,7 +70,7 @@ def train_case(case: str, trial: Trial, corpus: Corpus, *, start: Tensor | None,
 def compare_cases(seed: int, arguments: argparse.Namespace) -> Iterator[str]:
     """Yield a line for each run of a seed."""
     model = StageModel(MODEL)
-    code = standard_library(4_000_000).corpus(MODEL.seq_len)
+    code = python_sources(4_000_000).corpus(MODEL.seq_len)
     trial = replace(PRETRAINING, seed=seed)
     weights, losses = {}, {}
     for case in (CONTROL, *arguments.pretrain):

@@ -36,7 +36,7 @@ from sentinel_market.engine.values.codecs.gradients import quantize_gradient
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.verification import strikes
 from sentinel_market.verification.strikes import BoundaryTensors, Learner, Members, StrikeCheck
-from testbed.corpus import ByteCorpus, small_llama, standard_library
+from testbed.corpus import ByteCorpus, python_sources, small_llama
 from testbed.workloads import Workload, commands_workload, make_training_config, tiny_base
 
 STAGES: Final = 4
@@ -124,7 +124,7 @@ def make_workload(setup: Setup, seed: int) -> Workload:
         activation_bits=8,
         seed=seed,
     )
-    return Workload(section, standard_library(4_000_000).corpus(_SEQ_LEN), config)
+    return Workload(section, python_sources(4_000_000).corpus(_SEQ_LEN), config)
 
 
 class Pipeline:

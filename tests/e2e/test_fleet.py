@@ -13,7 +13,7 @@ from lab.bench.programs import make_spec, post_job, process_tree
 from sentinel_market.network.keys import Keystore
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import Job
-from testbed.corpus import small_llama, standard_library
+from testbed.corpus import python_sources, small_llama
 from testbed.localnet import UNIT, new_key
 from testbed.network import WITHOUT_FEES, LabNetwork
 from tests.support.command_line import PASSWORD, BackgroundCommand, CommandLine
@@ -66,7 +66,7 @@ def test_the_pay_of_a_worker_that_is_killed_with_its_disk_reaches_the_owner(
         first.wait_for("Waiting for a job")
         second = rent("second")
         second.wait_for("Another machine is listed")
-        job_id = post_job(network, spec, standard_library().corpus(SEQ_LEN).to_bytes())
+        job_id = post_job(network, spec, python_sources().corpus(SEQ_LEN).to_bytes())
         wait_until(lambda job: job.recorded_steps >= 4 or first.poll() is not None)
         kill(second)
         kill(first)

@@ -27,7 +27,7 @@ from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.protocol.job import JobSpec, PortableSection, RoundsSection
 from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.protocol.rounds import plan_round
-from testbed.corpus import small_llama, standard_library
+from testbed.corpus import python_sources, small_llama
 from testbed.network import PASSWORD, SUBMITTER, LabNetwork
 
 pytestmark = [
@@ -110,7 +110,7 @@ def count_unnamed_files(pid: int) -> int:
 
 def train_honestly(spec: JobSpec, records: list[RoundRecord]) -> Checkpoint:
     """Return the state after these rounds, in memory, if only the last replica takes the portable class."""
-    corpus, config = standard_library().corpus(SEQ_LEN), training_config(spec)
+    corpus, config = python_sources().corpus(SEQ_LEN), training_config(spec)
     native, portable = (make_stage(in_class, 0, "cpu", group=RESIDENT) for in_class in spec.by_class)
     state = Checkpoint.initial(native, spec.seed)
     for parent, record in pairwise(records):
@@ -138,7 +138,7 @@ def test_the_job_has_the_bits_of_honest_training_and_nobody_is_blamed(network: L
     spec = make_spec(model, rounds=rounds, num_audits=6, replicas=4, **training)
     portable = PortableSection(compute_class=portable_class(), local_steps=2)
     spec = replace(spec, portable=portable).checked()
-    job_id = post_job(network, spec, standard_library().corpus(SEQ_LEN).to_bytes())
+    job_id = post_job(network, spec, python_sources().corpus(SEQ_LEN).to_bytes())
     for name in (VERIFIER, *(f"worker-{slot}" for slot in range(4))):
         start(network, name)
     market, unnamed_files = network.reader.market, []

@@ -17,7 +17,7 @@ from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.protocol.settlement import StepTotals
-from testbed.corpus import small_llama, standard_library
+from testbed.corpus import python_sources, small_llama
 from testbed.honest import build_stages, train_on_records
 from testbed.network import PASSWORD, SUBMITTER, LabNetwork
 
@@ -50,7 +50,7 @@ def test_each_worker_gets_its_pay_to_the_base_unit(network: LabNetwork, tmp_path
     model = small_llama(dim=32, num_layers=2, num_heads=2, num_kv_heads=2, ffn_dim=64, seq_len=SEQ_LEN)
     training = {"local_steps": 2, "steps": 160, "learning_rate": 1e-3, "bits": 8}
     spec = make_spec(model, rounds=RoundsSection(steps=2, seconds=20), replicas=2, num_audits=20, **training)
-    corpus, chain = standard_library().corpus(SEQ_LEN), network.reader
+    corpus, chain = python_sources().corpus(SEQ_LEN), network.reader
     job_id = post_job(network, spec, corpus.to_bytes())
     network.start_program(VERIFIER, ["tests.support.breakpoints", "verifier", VERIFIER, str(tmp_path), "0"])
     for name in WORKERS:

@@ -18,7 +18,7 @@ from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.pool import CONTINUING_SECONDS
 from sentinel_market.utils.amounts import show_amount
-from testbed.corpus import small_llama, standard_library
+from testbed.corpus import python_sources, small_llama
 from testbed.jobs_on_chain import make_terms
 from testbed.localnet import UNIT, Party, TestNetwork, new_key
 from testbed.market import make_spec
@@ -121,7 +121,7 @@ def test_a_cheat_behind_decoy_cases_gets_nothing_of_a_pool_and_is_slashed(scene:
 
     organizer, *backers = (scene.net.party() for _ in range(3))
     model = small_llama(dim=32, num_layers=2, num_heads=4, num_kv_heads=2, ffn_dim=96, seq_len=16)
-    corpus = standard_library().corpus(model.seq_len)
+    corpus = python_sources().corpus(model.seq_len)
     rounds = replace(ROUNDS, steps=4, seconds=3)  # A pool's round lasts its whole time.
     spec = make_spec(model, corpus, steps=80, replicas=2, local_steps=4, rounds=rounds, eval_steps=80)
     spec = replace(spec, tokenizer=TOKENIZER)

@@ -21,7 +21,7 @@ from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.protocol.messages import MAX_INDEX_BYTES
 from sentinel_market.protocol.rounds import plan_round
 from sentinel_market.utils.blobs import digest_blob
-from testbed.corpus import small_llama, standard_library
+from testbed.corpus import python_sources, small_llama
 from testbed.honest import train_on_records
 from testbed.network import PASSWORD, SUBMITTER
 
@@ -125,7 +125,7 @@ def _count(running: RunningJob, victims: dict[LeaseId, str], claimed_after: dict
     key = Keystore(network.submitter_settings.keys_dir).open_cold(SUBMITTER, PASSWORD)
     with closing(connect_coordinator(network.reader, key)) as coordinator:
         manifest = coordinator.get_blob(running.job_id, records[-1].checkpoint, max_bytes=MAX_INDEX_BYTES)
-    (honest,) = train_on_records(spec, standard_library().corpus(spec.model.seq_len), records, [StageModel(spec.model)])
+    (honest,) = train_on_records(spec, python_sources().corpus(spec.model.seq_len), records, [StageModel(spec.model)])
 
     dropped, num_merged = {worker for record in records for worker in record.dropped}, sum(len(r.work) for r in records)
     return Outcome(

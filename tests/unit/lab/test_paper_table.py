@@ -20,7 +20,7 @@ from lab.bench.paper_table import (
     score,
 )
 from sentinel_detector import Detector
-from testbed.corpus import standard_library
+from testbed.corpus import python_sources
 
 TINY = Setup(stages=3, replicas=3, width=32, batch_size=4, seq_len=32)
 
@@ -70,7 +70,7 @@ def test_the_stages_compute_the_gradient_of_the_whole_causal_model() -> None:
 
 @pytest.mark.slow
 def test_a_cheat_is_banned_and_replaced_in_a_fork() -> None:
-    text = torch.tensor(standard_library().train)
+    text = torch.tensor(python_sources().train)
     checkpoint = Mesh(TINY, Detector(warmup=30, seed=0), suspects=[Slot(1, 2)])
     checkpoint.train(text, 12)
     attacked = copy.deepcopy(checkpoint)

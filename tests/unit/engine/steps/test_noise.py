@@ -29,7 +29,7 @@ from sentinel_market.engine.steps.payloads import decode_merged, encode_merged
 from sentinel_market.engine.steps.row_check import has_lost_rows, measure_gradient_rows
 from sentinel_market.engine.steps.stage import StageLayout
 from sentinel_market.engine.values.codecs.gradients import quantize_gradient
-from testbed.corpus import small_llama, standard_library
+from testbed.corpus import python_sources, small_llama
 from testbed.rounds import train_round
 
 CONFIG = TrainingConfig(steps=1000, learning_rate=0.1, schedule="constant", local_steps=10, replicas=2, bits=4)
@@ -56,7 +56,7 @@ def make_spec(**training: Any) -> TrainSpec:
 
 
 def load_corpus() -> Corpus:
-    return standard_library().corpus(16)
+    return python_sources().corpus(16)
 
 
 def measure_noise(
