@@ -6,7 +6,6 @@ limits and TLS, and then hands each connection to uvicorn's HTTP protocol.
 
 import asyncio
 import contextlib
-import importlib.util
 import logging
 import resource
 import socket
@@ -88,8 +87,6 @@ class CoordinatorServer(uvicorn.Server):
 
     def serve_until_stopped(self) -> None:
         """Serve until SIGTERM or Ctrl-C comes, or until another thread sets `should_exit`."""
-        if importlib.util.find_spec("coincurve") is None:
-            log.warning("Signatures are slow without coincurve. For a public network, use Python 3.11 to 3.13.")
         try:
             with contextlib.suppress(KeyboardInterrupt):
                 self.run(sockets=[])

@@ -1,8 +1,7 @@
 """Ethereum addresses, keys and signatures.
 
 A signature has 65 bytes, `r || s || v`, with v in {27, 28} and a low s. That is the form that the contracts accept.
-eth-keys uses coincurve where it is installed, and pure Python otherwise. The latter recovers a signer about 90 times
-more slowly. Verifiers must accept the same signatures with both, so this module checks the ranges of r, s and v itself.
+libsecp256k1 does the arithmetic, because that of eth-keys is pure Python, and about 90 times slower.
 """
 
 import re
@@ -10,9 +9,10 @@ from functools import lru_cache
 from typing import Any
 
 from blake3 import blake3
+from btclib_secp256k1 import keys, recovery
 from eth_hash.auto import keccak
-from eth_keys.datatypes import PrivateKey, Signature
-from eth_keys.exceptions import BadSignature
+from eth_keys.backends.base import BaseECCBackend
+from eth_keys.datatypes import PrivateKey, PublicKey, Signature
 from eth_utils import address as eth_address
 
 from sentinel_market.utils.errors import ConfigError, MalformedError
@@ -46,6 +46,17 @@ def parse_address(text: str) -> str:
     return address
 
 
+class _Libsecp256k1(BaseECCBackend):
+    """The backend of the keys that eth-account signs transactions with. Its public keys lack the prefix byte 0x04."""
+
+    def private_key_to_public_key(self, private_key: PrivateKey) -> PublicKey:
+        return PublicKey(keys.pubkey_from_prvkey(private_key.to_bytes(), compressed=False)[1:])
+
+    def ecdsa_sign(self, msg_hash: bytes, private_key: PrivateKey) -> Signature:
+        signature, recovery_id = recovery.sign(msg_hash, private_key.to_bytes(), verify=False)
+        return Signature(signature + bytes([recovery_id]))
+
+
 class SigningKey:
     """A secp256k1 key that signs digests. The secret never appears in repr, str or an error message."""
 
@@ -54,7 +65,7 @@ class SigningKey:
     def __init__(self, secret: bytes) -> None:
         if len(secret) != 32 or not 0 < int.from_bytes(secret, "big") < CURVE_ORDER:
             raise ValueError("a private key is 32 bytes between 1 and the curve order")
-        self._key = PrivateKey(bytes(secret))
+        self._key = PrivateKey(bytes(secret), _Libsecp256k1())
         self.address: str = self._key.public_key.to_checksum_address()
 
     def export_secret(self) -> bytes:
@@ -100,20 +111,17 @@ def recover(digest: bytes, signature: bytes) -> str:
         raise MalformedError(f"a signature has 65 bytes, got {len(signature)}")
     if len(digest) != 32:
         raise MalformedError(f"a digest has 32 bytes, got {len(digest)}")
-    r = int.from_bytes(signature[:32], "big")
     s = int.from_bytes(signature[32:64], "big")
     v = signature[64]
     if v not in (27, 28):
         raise MalformedError(f"v must be 27 or 28, got {v}")
     if s > CURVE_ORDER // 2:
         raise MalformedError("s is in the upper half of the curve order")
-    if not 0 < r < CURVE_ORDER or s == 0:
-        raise MalformedError("r or s is out of range")
     try:
-        public_key = Signature(vrs=(v - 27, r, s)).recover_public_key_from_msg_hash(bytes(digest))
-    except BadSignature as error:
+        public_key = recovery.recover(digest, signature[:64], v - 27, compressed=False)
+    except ValueError as error:  # This includes an r or s that is out of range.
         raise MalformedError("no public key can be recovered from this signature") from error
-    return to_checksum_address(public_key.to_canonical_address())
+    return to_checksum_address(keccak(public_key[1:])[-20:])
 
 
 def is_signed_by(address: str, digest: str, signature: str) -> bool:

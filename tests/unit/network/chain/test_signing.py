@@ -1,7 +1,9 @@
-"""Signatures are the same, and the same ones are refused, with coincurve and in pure Python."""
+"""Signatures equal those of eth-keys, and only canonical ones are accepted."""
 
 import pytest
-from eth_keys.backends import get_default_backend_class
+from eth_account import Account
+from eth_keys.backends import NativeECCBackend
+from eth_keys.datatypes import PrivateKey
 
 from sentinel_market.protocol.signing import CURVE_ORDER, SigningKey, keccak256, recover
 from sentinel_market.utils.errors import MalformedError
@@ -19,12 +21,6 @@ S = int.from_bytes(SIGNATURE[32:64], "big")
 V = SIGNATURE[64]
 
 
-@pytest.fixture(autouse=True, params=sorted({get_default_backend_class(), "eth_keys.backends.NativeECCBackend"}))
-def backend(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("ECC_BACKEND_CLASS", request.param)
-    recover.cache_clear()
-
-
 def pack(r: int, s: int, v: int) -> bytes:
     return r.to_bytes(32, "big") + s.to_bytes(32, "big") + bytes([v])
 
@@ -36,6 +32,23 @@ def test_a_key_gives_the_known_address_and_signature() -> None:
     assert recover(DIGEST, SIGNATURE) == ADDRESS
 
 
+@pytest.mark.parametrize("seed", range(8))
+def test_a_signature_equals_that_of_pure_python(seed):
+    secret, digest = keccak256(b"secret %d" % seed), keccak256(b"digest %d" % seed)
+    reference = PrivateKey(secret, NativeECCBackend())
+    v, r, s = reference.sign_msg_hash(digest).vrs
+    assert SigningKey(secret).sign(digest) == pack(r, s, 27 + v)
+    assert recover(digest, pack(r, s, 27 + v)) == reference.public_key.to_checksum_address()
+
+
+def test_a_transaction_is_signed_as_by_eth_account_and_without_pure_python(monkeypatch):
+    transaction = {"to": ADDRESS, "gas": 21000, "maxFeePerGas": 2, "maxPriorityFeePerGas": 1, "nonce": 0, "chainId": 1}
+    expected = Account.sign_transaction(transaction, PrivateKey(SECRET, NativeECCBackend()))
+    for method in ("ecdsa_sign", "ecdsa_recover", "private_key_to_public_key"):
+        monkeypatch.delattr(NativeECCBackend, method)
+    assert SigningKey(SECRET).sign_transaction(transaction) == (expected.raw_transaction, expected.hash.to_0x_hex())
+
+
 @pytest.mark.parametrize(
     "signature",
     [
@@ -44,6 +57,7 @@ def test_a_key_gives_the_known_address_and_signature() -> None:
         pytest.param(pack(0, S, V), id="r is zero"),
         pytest.param(pack(R, 0, V), id="s is zero"),
         pytest.param(pack(CURVE_ORDER + 2, S, V), id="r is above the order"),
+        pytest.param(pack(CURVE_ORDER, S, V), id="r is the order"),
         pytest.param(pack(5, S, V), id="r is not on the curve"),
         pytest.param(SIGNATURE[:64], id="too short"),
         pytest.param(SIGNATURE + b"\0", id="too long"),
