@@ -11,6 +11,7 @@ import difflib
 import glob
 import os
 import re
+import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from operator import length_hint
@@ -95,14 +96,23 @@ def is_source_list(data: Data) -> TypeGuard[Sequence[Data]]:
     if not isinstance(data, list | tuple):
         return False
     for item in data:
-        is_dataset = hasattr(item, "with_format")  # This tells a `DatasetDict` from a row, which is a dict too.
-        if is_dataset or isinstance(item, str | os.PathLike | DataSource) or _is_arrow_table(item):
+        if isinstance(item, str | os.PathLike | DataSource) or _is_of_datasets(item) or _is_arrow_table(item):
             return True
     return False
 
 
+def _is_of_datasets(data: object) -> bool:
+    """Return whether this is a dataset of the `datasets` library, or its dict of splits, without the slow import."""
+    library = sys.modules.get("datasets")
+    if library is None:
+        return False
+    kinds = (library.Dataset, library.IterableDataset, library.DatasetDict, library.IterableDatasetDict)
+    return isinstance(data, kinds)
+
+
 def _is_arrow_table(data: object) -> TypeGuard[ArrowTable]:
-    return hasattr(data, "__arrow_c_stream__")
+    """A `Dataset` has Arrow's interface too, but reading it that way would skip its transform and its class names."""
+    return hasattr(data, "__arrow_c_stream__") and not _is_of_datasets(data)
 
 
 def get_data_name(data: Data) -> str:
@@ -358,10 +368,12 @@ def _open_in_memory(name: str, data: Any) -> list[DataFile]:
 
 
 def _open_dataset(name: str, dataset: Any, split: Split | None = None) -> DataFile:
+    import datasets
+
     # The card of a dataset on the hub usually states the rows of each split.
     split_infos = dataset.info.splits or {}
     stated_rows = getattr(split_infos.get(str(dataset.split)), "num_examples", 0)
-    num_rows = getattr(dataset, "num_rows", stated_rows or _UNKNOWN_NUM_ROWS)
+    num_rows = len(dataset) if isinstance(dataset, datasets.Dataset) else stated_rows or _UNKNOWN_NUM_ROWS
     return DataFile(name, _dataset_rows(name, dataset), split, num_rows=num_rows)
 
 
@@ -386,12 +398,14 @@ def _table_rows(name: str, table: ArrowTable) -> Iterator[Row]:
 
 
 def _dataset_rows(name: str, dataset: datasets.Dataset | datasets.IterableDataset) -> Iterator[Row]:
+    import datasets
+
     try:
         # Keep a user's `set_transform`, but undo formats such as "torch".
-        if hasattr(dataset, "format") and dataset.format["type"] != "custom":
+        if isinstance(dataset, datasets.Dataset) and dataset.format["type"] != "custom":
             dataset = dataset.with_format(None)
         features = dataset.features or {}  # A stream may not know them.
-        class_names = {column: kind.names for column, kind in features.items() if hasattr(kind, "int2str")}
+        class_names = {column: kind.names for column, kind in features.items() if isinstance(kind, datasets.ClassLabel)}
         for stored in dataset:
             row = from_arrow(_as_json_types(stored))
             # A ClassLabel is stored as a number, and means its name. The number -1 means no class.

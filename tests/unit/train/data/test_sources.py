@@ -237,6 +237,14 @@ def test_a_data_set_keeps_its_splits_and_its_transform() -> None:
     assert words_by_split(run(changed))[0] == {"new"}
 
 
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_a_data_set_in_a_mixture_keeps_its_class_names(is_stream):
+    features = datasets.Features(prompt=datasets.Value("string"), completion=datasets.ClassLabel(names=["#no", "#yes"]))
+    dataset = datasets.Dataset.from_list([{"prompt": f"q{number}", "completion": 1} for number in range(9)], features)
+    mixture = [dataset.to_iterable_dataset() if is_stream else dataset, write("b.jsonl", jsonl(rows_about("other")))]
+    assert words_by_split(run(mixture))[0] == {"yes", "other"}
+
+
 def test_arrays_in_a_list_are_read() -> None:
     rows = [{"input_ids": np.array([70, 71, number]), "labels": np.array([-100, -100, number])} for number in (72, 73)]
     assert run(rows).report.trained_tokens == 1
