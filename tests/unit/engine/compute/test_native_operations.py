@@ -25,19 +25,18 @@ REFUSED_ON_CUDA = {
     **dict.fromkeys(("ReflectionPad1d", "ReflectionPad2d", "ReflectionPad3d"), "reflection_pad.*"),
     "interpolate": ".*upsample.*",
     "NLLLoss": "nll_loss.*",
-    "CTCLoss": ".*ctc_loss.*",
     "EmbeddingBag": ".*embedding_bag.*",
     "put_": "put_?",
     "histc": "histc",
     "bincount": "bincount",
-    "median": ".*median",
     "grid_sample": "grid_sampler.*",
-    "cumsum": "cumsum_?",
     "scatter_reduce": "scatter_reduce_?",
     "resize_": "resize_",
 }
-BREAKS_TIES = ("topk", "sort", "argsort", "kthvalue", "mode", "argmax", "argmin")
-UNSAFE = re.compile("|".join([*REFUSED_ON_CUDA.values(), *BREAKS_TIES]))
+# torch does not refuse these, but they were not checked on a GPU.
+NOT_CHECKED = (".*ctc_loss.*", "cumsum_?")
+BREAKS_TIES = (".*median", "topk", "sort", "argsort", "kthvalue", "mode", "argmax", "argmin")
+UNSAFE = re.compile("|".join([*REFUSED_ON_CUDA.values(), *NOT_CHECKED, *BREAKS_TIES]))
 
 
 class Recorder(TorchDispatchMode):
@@ -58,7 +57,10 @@ class Recorder(TorchDispatchMode):
 
 def test_the_list_is_that_of_the_installed_torch() -> None:
     refused = str(torch.use_deterministic_algorithms.__doc__).partition("operations will throw a")[2]
-    assert set(re.findall(r"\* :\w+:`[\w.]+\.(\w+)`", refused)) == REFUSED_ON_CUDA.keys()
+    entries = re.split(r"\n +\* ", refused)[1:]
+    # Apple's GPU computes no audited step, and no step has a sparse tensor.
+    relevant = [entry for entry in entries if not re.search("MPS|sparse-dense", entry)]
+    assert {re.match(r":\w+:`[\w.]+\.(\w+)`", entry)[1] for entry in relevant} == REFUSED_ON_CUDA.keys()
 
 
 def test_unsafe_operators_are_found() -> None:

@@ -10,13 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
 from sentinel_market.engine.compute import portable
 from sentinel_market.engine.conformance.vectors import OPERATIONS, compute_digests, load_vectors
 from sentinel_market.engine.models.families import FAMILIES
 from sentinel_market.utils.startup import with_deterministic_settings
-
-pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[4]
 VECTORS = load_vectors()
@@ -44,11 +43,28 @@ MACHINES = [
 ]
 
 
+def test_the_operations_give_the_known_digests() -> None:
+    """A new torch can change a derivative, and then no device would be offered the portable class."""
+    known = {name: digest for name, digest in VECTORS["digests"].items() if name.startswith("operations/")}
+    assert dict(compute_digests(["operations/"])) == known
+
+
+def test_clamp_has_no_gradient_at_its_bounds() -> None:
+    """This is torch's own rule. The portable class keeps it, so that a model learns the same in every class."""
+    x = torch.tensor([-1.0, 0.0, 0.5, 1.0, 2.0], requires_grad=True)
+    (native,) = torch.autograd.grad(x.clamp(0, 1).sum(), x)
+    with portable.portable_arithmetic():
+        (gradient,) = torch.autograd.grad(x.clamp(0, 1).sum(), x)
+    assert gradient.tolist() == native.tolist() == [0, 0, 1, 0, 0]
+
+
+@pytest.mark.slow
 def test_this_process_gives_the_known_digests() -> None:
     """After an intended change, raise `NUMERICS_VERSION` and run `python -m lab.bench.portable --write`."""
     assert dict(compute_digests()) == VECTORS["digests"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kernels", "threads", "vectors"), MACHINES)
 def test_other_kernels_and_thread_counts_give_the_known_digests(kernels: str, threads: int, vectors: list[str]) -> None:
     limits = KERNELS[kernels] if platform.machine() == "x86_64" else {}
@@ -68,6 +84,7 @@ def test_each_family_has_a_vector() -> None:
     assert {case["model"]["model_type"] for case in VECTORS["steps"].values()} == FAMILIES.keys()
 
 
+@pytest.mark.slow
 def test_each_rule_has_a_vector(monkeypatch: pytest.MonkeyPatch) -> None:
     unused = set(portable._RULES)
 
