@@ -20,6 +20,7 @@ from sentinel_market.engine.models.catalog import Catalog, read_raw_headers
 from sentinel_market.engine.models.folder import INDEX_FILE, weight_files
 from sentinel_market.engine.models.store import Chunks
 from sentinel_market.utils.errors import ConfigError, DownloadError
+from sentinel_market.utils.library_errors import short_reason
 from sentinel_market.utils.throttle import Throttle
 
 TOKENIZER_FILES: Final = (
@@ -240,11 +241,17 @@ def _hub_errors(model: ModelSection) -> Iterator[None]:
             f"the hub gives {model.name} only to those who accept its licence; accept it there and set HF_TOKEN"
         ) from None
     except Exception as error:  # The hub's client lets the errors of its HTTP library through.
-        responses = (getattr(cause, "response", None) for cause in (error, error.__cause__))
-        is_refused = any(getattr(response, "status_code", 0) in (401, 403, 404, 416) for response in responses)
-        if is_refused or isinstance(error, errors.HFValidationError):
+        # If the cache cannot stand in for a failed request, the client wraps that request's error.
+        cause = (error.__cause__ or error) if isinstance(error, errors.LocalEntryNotFoundError) else error
+        status = getattr(getattr(cause, "response", None), "status_code", 0)
+        if status in (401, 403, 404, 416) or isinstance(error, errors.HFValidationError):
             raise not_found from error
-        reason = getattr(error, "strerror", None) or "no connection"
+        if status:
+            reason = f"it answers with status {status}"
+        elif isinstance(cause, errors.HTTPError):  # type: ignore[attr-defined]
+            reason = "no connection"
+        else:
+            reason = short_reason(cause) or type(cause).__name__
         raise HubUnreachableError(
             f"{model.name} cannot be downloaded from the model hub ({reason}); try again, or name a model's folder"
         ) from error

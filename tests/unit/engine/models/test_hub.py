@@ -2,7 +2,6 @@
 
 import hashlib
 import json
-import multiprocessing
 import os
 import shutil
 import signal
@@ -41,8 +40,11 @@ from sentinel_market.node.process import rank
 from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.output.folder import find_base
 from sentinel_market.train.planning.prepare import with_base_digest
-from sentinel_market.utils.errors import ConfigError, JobUnavailableError
+from sentinel_market.utils.errors import ConfigError, JobUnavailableError, ProcessFailedError
+from sentinel_market.utils.isolation import run_isolated
 from testbed.workloads import store_weights
+from tests.support.hub import COMMIT as SERVED_COMMIT
+from tests.support.hub import serve_hub
 from tests.support.quantized import write_wide_model
 from tests.unit.engine.models import folder_edits
 from tests.unit.protocol.support import make_spec
@@ -162,6 +164,33 @@ def test_weights_that_the_user_has_downloaded_serve_only_named_submitters(hub, m
     assert store_weights(resolve()) == model
     with pytest.raises(HubUnreachableError):
         require_base_model(model, public_only=True)
+
+
+@pytest.mark.parametrize(
+    ("error", "reason"),
+    [
+        (httpx2.ConnectError("refused"), "no connection"),
+        (OverflowError("timeout doesn't fit into C timeval"), "timeout doesn't fit into C timeval"),
+        (None, "it answers with status 500"),
+    ],
+)
+def test_a_failed_download_gives_its_true_reason(hub, monkeypatch, error, reason):
+    def answer(_):
+        if error:
+            raise error
+        return httpx2.Response(500)
+
+    monkeypatch.setattr("time.sleep", lambda _: None)  # The hub's client tries again for a long time.
+    huggingface_hub.set_client_factory(lambda: httpx2.Client(transport=httpx2.MockTransport(answer)))
+    with pytest.raises(HubUnreachableError, match=rf"\({reason}\)"):
+        resolve()
+
+
+def test_a_download_works_with_a_timeout_of_years(folders, tmp_path):
+    with serve_hub(folders["llama-3.2"], lambda *_: None) as url:
+        options = {"endpoint": url, "cache_dir": tmp_path, "revision": SERVED_COMMIT, "etag_timeout": 1.5e9}
+        path = huggingface_hub.hf_hub_download(NAME, "config.json", **options)
+    assert Path(path).read_bytes() == (folders["llama-3.2"] / "config.json").read_bytes()
 
 
 def test_a_hub_that_does_not_answer_is_told_apart(hub):
@@ -319,22 +348,25 @@ def test_a_download_is_resumed_and_ends_at_the_stated_size(hub, tmp_path):
     assert missing_disk_bytes(model) == 0
 
 
-def test_a_killed_download_loses_only_its_current_file(hub, shards, tmp_path):
+def fetch_until_killed(folder: Path, model: ModelSection) -> None:
     def die_in_second_file(name: str, content: bytes) -> Iterator[bytes]:
         yield content[:-100]
         if name == "b.safetensors":
             os.kill(os.getpid(), signal.SIGKILL)
         yield content[-100:]
 
+    hub = Hub(folder, deliver=die_in_second_file)
+    huggingface_hub.constants.HF_HUB_CACHE = str(folder.with_name("hub"))
+    huggingface_hub.set_client_factory(lambda: httpx2.Client(transport=httpx2.MockTransport(hub.answer)))
+    fetch_stage(model, None)
+
+
+def test_a_killed_download_loses_only_its_current_file(hub, shards, tmp_path):
     model = strangers_model(tmp_path)
-    deliver, hub.deliver = hub.deliver, die_in_second_file
-    child = multiprocessing.get_context("fork").Process(target=fetch_stage, args=(model, None))
-    child.start()
-    child.join()
-    assert child.exitcode == -signal.SIGKILL
+    with pytest.raises(ProcessFailedError, match="was killed"):
+        run_isolated(fetch_until_killed, hub.folder, model, timeout=120)
     assert stored_names() == set(shards["a.safetensors"])
 
-    hub.deliver = deliver
     fetch_stage(model, None)
     assert hub.downloaded_weights() == ["b.safetensors", "c.safetensors"]
     assert len(list(store_folder().rglob("*.safetensors"))) == sum(map(len, shards.values()))
