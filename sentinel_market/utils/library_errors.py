@@ -2,6 +2,7 @@
 
 import os
 import sys
+import tempfile
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -40,13 +41,13 @@ def _hide_panic_text() -> Iterator[None]:
     """Hold back what is written to stderr until the block ends, and discard it if the block ends with a panic.
 
     Rust prints a panic before Python can catch it, and has no setting to silence it. All threads share stderr, so only
-    the main thread redirects it. That needs a file in memory, which only Linux has.
+    the main thread redirects it.
     """
     is_main_thread = threading.current_thread() is threading.main_thread()
-    if not is_main_thread or sys.__stderr__ is None or not hasattr(os, "memfd_create"):
+    if not is_main_thread or sys.__stderr__ is None:
         yield
         return
-    with os.fdopen(os.memfd_create("stderr"), "r+b", buffering=0) as held_back:
+    with tempfile.TemporaryFile(buffering=0) as held_back:
         stderr = os.dup(_STDERR)
         try:
             os.dup2(held_back.fileno(), _STDERR)
