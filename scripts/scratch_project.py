@@ -6,7 +6,6 @@ The copy compiles without the optimizer, which takes a third of the time. The bu
 import os
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -23,11 +22,10 @@ def copy_project(folder: Path) -> None:
 
 def run_hardhat(folder: Path, *arguments: str, mutant: int = 0) -> subprocess.CompletedProcess[str]:
     """Run Hardhat in a copy, with both output streams in `stdout`. `mutant` switches on one fault, and 0 none."""
-    node = Path(sys.executable).with_name("node")
     hardhat = ROOT / "node_modules" / "hardhat" / "dist" / "src" / "cli.js"
     environment = os.environ | {"HARDHAT_DISABLE_TELEMETRY": "true", "NO_COLOR": "1", "MUTANT": f"0x{mutant:040x}"}
     return subprocess.run(
-        [node, hardhat, *arguments],
+        ["node", hardhat, *arguments],
         cwd=folder,
         env=environment,
         stdout=subprocess.PIPE,

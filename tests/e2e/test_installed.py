@@ -60,7 +60,7 @@ def folder(venv: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     for name in list(os.environ):
         if name.startswith(("SENTINEL_", "PYTHON")):
             monkeypatch.delenv(name)
-    monkeypatch.setenv("PATH", f"{venv / 'bin'}{os.pathsep}{os.defpath}")
+    monkeypatch.setenv("PATH", os.pathsep.join([str(venv / "bin"), str(Path(shutil.which("node")).parent), os.defpath]))
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     monkeypatch.setenv("SENTINEL_HOME", str(tmp_path / "home"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(venv / "cache"))

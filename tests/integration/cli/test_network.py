@@ -148,6 +148,7 @@ def test_a_service_keeps_its_secrets_out_of_the_unit(sentinel: CommandLine, tmp_
     assert variables["SENTINEL_RPC"] == "https://node.example/secret"
     assert variables["AWS_SECRET_ACCESS_KEY"] == "secret"
     assert variables["SENTINEL_HOME"] == str(sentinel.home)
+    assert shutil.which("node", path=variables["PATH"]) == shutil.which("node")
     if shutil.which("systemd-analyze"):
         check = subprocess.run(["systemd-analyze", "verify", path], capture_output=True, timeout=60, check=True)
         assert path.name.encode() not in check.stderr

@@ -3,7 +3,6 @@
 import os
 import shutil
 import subprocess
-import sys
 import threading
 from contextlib import ExitStack
 from functools import partial
@@ -59,9 +58,8 @@ def test_a_web_page_controls_only_an_anvil_on_an_ordinary_port(tmp_path: Path, m
         threading.Thread(target=server.serve_forever, daemon=True).start()
         stack.callback(server.shutdown)
 
-        node = str(Path(sys.executable).with_name("node"))
         subprocess.run(
-            [node, "--input-type=module", "-e", ATTACK, f"http://localhost:{server.server_port}/", ACCOUNT, *urls],
+            ["node", "--input-type=module", "-e", ATTACK, f"http://localhost:{server.server_port}/", ACCOUNT, *urls],
             cwd=Path(__file__).parents[3],
             env=os.environ | {"CHROMIUM": shutil.which("chromium") or "chromium"},
             check=True,

@@ -58,6 +58,24 @@ def test_a_package_with_another_hash_is_refused(archive: Path, tmp_path: Path) -
     assert "EINTEGRITY" in next(tmp_path.rglob("npm.log")).read_text()
 
 
+@pytest.mark.parametrize(
+    ("script", "problem"),
+    [
+        (None, "no `node`"),
+        ("echo v24.19.0", "node is v24.19.0"),
+        ("exit 1", "node is broken"),
+        ("echo v26.0.0", "`npm`"),
+    ],
+)
+def test_a_missing_or_old_node_is_named(tmp_path, monkeypatch, script, problem):
+    if script:
+        (tmp_path / "node").write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / "node").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(ConfigError, match=f"needs Node 26.*{problem}"):
+        tools.ensure_tools()
+
+
 def test_an_interrupted_download_is_removed_and_done_again() -> None:
     with (
         mock.patch.object(tools.ServerProcess, "wait", side_effect=KeyboardInterrupt),
