@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, given, settings, strategies
 
 import sentinel_market.utils.recursion  # noqa: F401 - This must come before a test imports eth-account.
 from sentinel_market.utils.startup import skip_teardown, with_deterministic_settings
@@ -59,12 +59,10 @@ def _private_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 @pytest.fixture(scope="session", autouse=True)
 def _prepared_process() -> None:
-    """Fork the launcher of job processes before any test runs. Its children then need not import anything again."""
+    """Compute as a job's process does. Those come from a new interpreter, because pytest-xdist has threads."""
     from sentinel_market.engine.compute.classes import apply_settings
-    from sentinel_market.utils.isolation import fork_launcher
 
-    fork_launcher()
-    apply_settings(threads=1)  # This comes after the fork, because each child must apply the settings by itself.
+    apply_settings(threads=1)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -78,6 +76,8 @@ def pytest_cmdline_main() -> Generator[None, int, int]:
 
 def pytest_collection_finish() -> None:
     """All libraries are imported by now. The garbage collector need not walk through them again and again."""
+    # In its first test, Hypothesis looks for the owner of its random generator, which it cannot find once it is frozen.
+    given(strategies.none())(lambda _: None)()
     gc.freeze()
 
 

@@ -90,6 +90,8 @@ def with_deterministic_settings(environment: Mapping[str, str]) -> dict[str, str
         # The number of threads must not follow the machine's load.
         "MKL_DYNAMIC": "FALSE",
         "OMP_DYNAMIC": "FALSE",
+        # Importing pyarrow, as transformers may, would start a thread that makes a fork unsafe.
+        "JE_ARROW_MALLOC_CONF": "background_thread:false",
         "CUBLAS_WORKSPACE_CONFIG": ":4096:8",
         # torch would replace some of its CUDA kernels with ones that it compiles with whatever packages are installed.
         "TORCH_DISABLE_NATIVE_JIT": "1",

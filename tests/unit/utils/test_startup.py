@@ -47,6 +47,17 @@ def test_a_command_that_has_imported_the_compiler_of_torch_ends_cleanly(package:
     assert (done.returncode, done.stdout, done.stderr) == (3, "done\n", "")
 
 
+def test_the_launcher_has_no_thread_when_it_forks_after_its_imports() -> None:
+    """Python warns of a fork in a process that has other threads, also if a library has started them."""
+    program = (
+        "import os; from sentinel_market.utils.isolation import ChildProcess\n"
+        "del os.environ['JE_ARROW_MALLOC_CONF']\n"
+        "ChildProcess(preload=['pyarrow', 'worker.service', 'verifier.service']).close()"
+    )
+    done = run_python("-c", program)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 def test_the_summary_is_the_last_line_of_pytest(tmp_path: Path) -> None:
     test = tmp_path / "test_failure.py"
     test.write_text("import torch._dynamo\n\ndef test_failure():\n    assert False\n")
