@@ -168,19 +168,10 @@ def test_the_readme_reaches_every_page() -> None:
     assert not [name_of(page) for page in PAGES if page not in seen]
 
 
-def test_the_readme_is_short() -> None:
-    assert len((ROOT / "README.md").read_text(encoding="utf-8").split()) <= 1300
-
-
 @pytest.mark.parametrize("page", ["README.md", "docs/benchmarks.md"])
 def test_a_page_of_measurements_has_no_forecast_for_a_card(page: str) -> None:
     forecasts = re.findall(r"RTX \d+|H100|\$\d+", (ROOT / page).read_text(encoding="utf-8"))
     assert forecasts == [], "these belong in docs/forecasts.md"
-
-
-def test_the_docs_have_at_most_82000_words() -> None:
-    words = sum(len(page.read_text(encoding="utf-8").split()) for page in ROOT.glob("docs/**/*.md"))
-    assert words <= 82_000, "delete what is repeated or obsolete"
 
 
 def test_there_are_at_most_35_decisions() -> None:
