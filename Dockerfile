@@ -1,5 +1,6 @@
 # The coordinator, without torch. Run `make setup` first: it fetches the page's libraries.
-FROM python:3.11.13-slim-bookworm
+# Python stays at 3.14 until ckzg has a wheel for 3.15.
+FROM python:3.14.11-slim-trixie
 
 WORKDIR /app
 COPY requirements/runtime.lock requirements/services.lock requirements/

@@ -26,7 +26,7 @@ x-coordinator: &coordinator
 
 services:
   proxy:
-    image: haproxy:2.6.22
+    image: haproxy:3.5.2
     restart: unless-stopped
     user: ${NETWORK_UID:?}
     ports: ["8700:8700"]
@@ -37,7 +37,7 @@ services:
   coordinator-2: *coordinator
 
   postgres:
-    image: postgres:15.14
+    image: postgres:15.20  # A later major version would not open the volume of a stored network.
     restart: unless-stopped
     environment:
       POSTGRES_USER: sentinel
@@ -50,14 +50,14 @@ services:
       interval: 5s
 
   valkey:
-    image: valkey/valkey:9.1.0
+    image: valkey/valkey:9.1.0  # This is the latest version that CI can install and test.
     restart: unless-stopped
     # Tensors live for a minute, so nothing is saved. The memory is 1.5 times the default of --max-relay-gb.
     command: ["valkey-server", "--requirepass", "${VALKEY_PASSWORD:?}", "--save", "", "--maxmemory", "12g"]
     ports: ["127.0.0.1:6379:6379"]
 
   seaweedfs:
-    image: chrislusf/seaweedfs:4.18
+    image: chrislusf/seaweedfs:4.18  # This is the latest version that CI can install and test.
     restart: unless-stopped
     environment: *s3
     # Only S3 asks for a key. So all other parts listen on the container's loopback.

@@ -1,6 +1,7 @@
 # A worker or a verifier. docs/earn.md says how to build and run it.
 # The default build of torch brings its own CUDA libraries, so the host only needs NVIDIA's driver and container toolkit.
-FROM python:3.11.13-slim-bookworm
+# Python stays at 3.14 until ckzg has a wheel for 3.15.
+FROM python:3.14.11-slim-trixie
 
 # The kernels of the portable class are compiled at run time.
 RUN apt-get update && apt-get install --yes --no-install-recommends g++ && rm -rf /var/lib/apt/lists/*

@@ -19,7 +19,7 @@ jobs:
       fail-fast: false
       matrix:
         part: [checks, services, test, test-slow]
-        python: ["3.11", "3.14"]
+        python: ["3.14", "3.15"]
     uses: ./.github/workflows/part.yml
     with:
       part: ${{ matrix.part }}

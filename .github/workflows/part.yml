@@ -9,7 +9,7 @@ on:
         required: true
       python:
         type: string
-        default: "3.11"
+        default: "3.14"
       minutes:
         type: number
         default: 60
@@ -25,19 +25,21 @@ jobs:
     runs-on: ubuntu-24.04
     # .ci/run installs its servers from Debian. `--init` reaps the processes that the tests kill.
     container:
-      image: python:${{ inputs.python }}-bookworm
+      image: python:${{ inputs.python }}-trixie
       options: --init --shm-size=2g ${{ inputs.container-options }}
     timeout-minutes: ${{ inputs.minutes }}
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+      - uses: actions/setup-node@8fccf151e3ba8038c300f83b40c8fd1e94f9c5ce # v7.2.0
+        with:
+          node-version-file: package.json
+          package-manager-cache: false
+      - uses: mamba-org/setup-micromamba@f457c30a868e4760d3a6fcea5f25dc655b8edf39 # v3.2.1
         with:
           init-shell: none
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: PYTHON="$(command -v python)" .ci/run "$PART"
         env:
           PART: ${{ inputs.part }}
-          # The simulated CUDA device needs a CPU build of torch.
-          PIP_EXTRA_INDEX_URL: ${{ vars.TORCH_CPU_INDEX }}

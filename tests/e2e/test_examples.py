@@ -144,6 +144,7 @@ def test_colab_notebook_on_a_simulated_t4(tmp_path: Path, monkeypatch: pytest.Mo
     settings = {
         "SOURCE": str(archive),
         "PYTHONPATH": sysconfig.get_path("purelib"),
+        "UV_PYTHON": sys.executable,
         "PIP_NO_DEPS": "1",
         "PIP_IGNORE_INSTALLED": "1",
         "PIP_NO_BUILD_ISOLATION": "0",  # pip reads this variable inverted.
