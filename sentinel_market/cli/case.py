@@ -13,6 +13,7 @@ import click
 from sentinel_market.cli.common import DEVICE_HELP, CommandContext, subcommand
 from sentinel_market.cli.output import format_paragraph
 from sentinel_market.utils.errors import ConfigError, ProcessFailedError
+from sentinel_market.utils.files import exists
 from sentinel_market.utils.text import escape_controls
 
 if TYPE_CHECKING:
@@ -62,7 +63,7 @@ def pull(context: CommandContext, name: str, number: int, case_id: str, folder: 
     from sentinel_market.network.transport.progress import show_transfer
     from sentinel_market.node.process.evidence import pull_evidence
 
-    if folder.exists() and any(folder.iterdir()):
+    if exists(folder) and any(folder.iterdir()):
         raise ConfigError(f"{folder} is not empty; name a new folder")
     refusal = f"{name} may not read evidence; name the key of the network's owner or of an admitted verifier"
     with explain_refusal(refusal), _connect(context, name) as coordinator:

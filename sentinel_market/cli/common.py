@@ -18,7 +18,7 @@ import click
 from sentinel_market.cli.output import to_json
 from sentinel_market.utils.amounts import parse_amount
 from sentinel_market.utils.errors import ConfigError, KeystoreError
-from sentinel_market.utils.files import require_working_disks
+from sentinel_market.utils.files import exists, require_working_disks
 from sentinel_market.utils.settings import Settings, load_settings
 
 if TYPE_CHECKING:  # These are slow to import, so a command imports them only when it runs.
@@ -133,8 +133,8 @@ class CommandContext:
 
     def get_identity(self, name: str) -> tuple[CommandContext, Identity]:
         """Like `find_identity`, but by name, and without reading any other key. Raises KeystoreError."""
-        is_here = self.keystore.path(name, "cold").exists()
-        is_in_folder = self._network_folder.keystore.path(name, "cold").exists()
+        is_here = exists(self.keystore.path(name, "cold"))
+        is_in_folder = exists(self._network_folder.keystore.path(name, "cold"))
         key_context = self._make_operator_context() if is_in_folder and not is_here else self
         return key_context, key_context.keystore.get(name)
 

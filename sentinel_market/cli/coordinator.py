@@ -12,6 +12,7 @@ import click
 
 from sentinel_market.cli.common import PATH, CommandContext, command
 from sentinel_market.coordinator.settings import GB, MESSAGES_PER_GB, GatewaySettings
+from sentinel_market.utils.files import exists
 from sentinel_market.utils.logs import start_logging
 from sentinel_market.utils.startup import end_startup
 
@@ -135,7 +136,7 @@ def coordinator(
         max_blob_bytes=max_blob_gb * GB,
         max_relay_bytes=max_relay_gb * GB,
     )
-    existing_key_file = faucet_key_file if faucet_key_file.exists() else None
+    existing_key_file = faucet_key_file if exists(faucet_key_file) else None
     gateway = GatewaySettings(faucet_key_file=existing_key_file, **gateway_flags)
     server = CoordinatorServer(context.reader, settings, host=host, port=port, gateway=gateway)
     place = blobs or settings.directory

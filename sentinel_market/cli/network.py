@@ -15,6 +15,7 @@ from sentinel_market.cli.owner import COMMANDS as OWNER_COMMANDS
 from sentinel_market.cli.verifiers import verifiers
 from sentinel_market.utils.amounts import brief_amount, show_amount
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.files import exists
 
 if TYPE_CHECKING:
     from sentinel_market.network.chain.deployment import Deployment
@@ -162,7 +163,7 @@ def up(context: CommandContext, *, share: str | None, detach: bool, service: boo
     if service and is_temporary:
         raise ConfigError("--service needs a network that survives a restart; leave out --chain hardhat")
     if service:
-        stored = None if folder.temporary_file.exists() else folder.read_options()
+        stored = None if exists(folder.temporary_file) else folder.read_options()
         check_options(given, stored, share)
         context.settings.password.read()  # Fail now on a bad password file, or systemd would retry for ever.
         arguments, secrets = split_options(share, given)
@@ -213,7 +214,7 @@ def _print_ready(context: CommandContext, pid: int) -> None:
     public_port = urlsplit(url).port or 443
     if options is not None and options.port != public_port:
         text += f"To let them in, forward port {public_port} to {options.port} on this machine.\n"
-    if folder.temporary_file.exists():
+    if exists(folder.temporary_file):
         text += "Its chain is a Hardhat node, so all stakes and jobs are deleted when it stops.\n"
     text += f"The logs are in {context.settings.home / 'logs'}. Stop it with `sentinel network down`."
     context.print_result(result, text)
@@ -225,7 +226,7 @@ def down(context: CommandContext) -> None:
     from sentinel_market.network.hosting.folder import NetworkFolder
     from sentinel_market.network.hosting.home import stop_network
 
-    is_temporary = NetworkFolder.in_home(context.settings).temporary_file.exists()
+    is_temporary = exists(NetworkFolder.in_home(context.settings).temporary_file)
     pid = stop_network(context.settings.home)
     context.print_result({"stopped": pid}, _DELETED_TEXT if is_temporary else "The network is down.")
 

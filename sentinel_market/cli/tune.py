@@ -15,6 +15,7 @@ from sentinel_market.cli.prompts import use_join_line
 from sentinel_market.cli.run_flags import RunFlags, add_run_flags
 from sentinel_market.train.options import TrainOptions
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.files import exists
 
 
 @command(
@@ -143,4 +144,4 @@ def _has_joined(context: CommandContext) -> bool:
     A broken symlink or a custom path counts even if its file is missing. That gives an error instead of a local run.
     """
     path = context.settings.network_file
-    return path != context.settings.home / "network.json" or path.exists() or path.is_symlink()
+    return path != context.settings.home / "network.json" or exists(path) or path.is_symlink()

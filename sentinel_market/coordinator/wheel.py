@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from sentinel_market.network.transport.release import Release
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.files import exists, is_dir, is_file
 from sentinel_market.utils.version import COMPATIBILITY_TAG, __version__
 
 _ROOT: Final = Path(__file__).parents[2]
@@ -60,7 +61,7 @@ def require_page_libraries(root: Path = _ROOT) -> None:
     """Raise ConfigError if this installation was made from a clone in which `make` has not fetched uPlot and ethers."""
     for name in ("uPlot.iife.min.js", "ethers.min.js"):
         file = root / "sentinel_market" / "coordinator" / "static" / "vendor" / name
-        if not file.exists():
+        if not exists(file):
             raise ConfigError(
                 f"the web page needs {file}; run `make wheel` in your clone, and install the program again"
             )
@@ -70,12 +71,12 @@ def _read_sources(root: Path, data_patterns: Mapping[str, list[str]]) -> dict[st
     """Return the modules and the declared data files by their paths, in order. No other file becomes public."""
     paths: set[Path] = set()
     for package in _PACKAGES:
-        if not (root / package).is_dir():
+        if not is_dir(root / package):
             raise ConfigError(f"the package {package} is missing from {root}; install sentinel-market again")
         paths.update((root / package).rglob("*.py"))
         for pattern in data_patterns[package]:
             paths.update((root / package).glob(pattern))
-    names = (path.relative_to(root).as_posix() for path in paths if path.is_file() and not path.name.startswith("."))
+    names = (path.relative_to(root).as_posix() for path in paths if is_file(path) and not path.name.startswith("."))
     return {name: (root / name).read_bytes() for name in sorted(names)}
 
 

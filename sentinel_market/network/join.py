@@ -25,6 +25,7 @@ from sentinel_market.network.manifest import (
 from sentinel_market.network.transport.http import HttpClient
 from sentinel_market.network.transport.tls import client_context
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError
+from sentinel_market.utils.files import exists
 from sentinel_market.utils.settings import Settings, host_of, is_loopback
 
 _TIMEOUT_SECONDS: Final = 20
@@ -102,7 +103,7 @@ def join_network(settings: Settings, text: str) -> Network:
         CoordinatorUnavailableError, ProtocolMismatchError: See `fetch_manifest`.
     """
     line = parse_join_line(text)
-    earlier = load_network(settings.network_file) if settings.network_file.exists() else None
+    earlier = load_network(settings.network_file) if exists(settings.network_file) else None
     network = fetch_manifest(line).served_at(line.url)
     if earlier is not None:
         if not _is_same_network(earlier, network):

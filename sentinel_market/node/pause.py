@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from sentinel_market.utils.files import exists
 from sentinel_market.utils.settings import Settings
 
 _IDLE: Final = b"idle\n"
@@ -24,7 +25,7 @@ class PauseSwitch:
     @property
     def is_paused(self) -> bool:
         """Whether the owner has asked for a pause."""
-        return self.path.exists()
+        return exists(self.path)
 
     @property
     def is_idle(self) -> bool:

@@ -33,6 +33,7 @@ from sentinel_market.train.planning.prepare import with_base_digest
 from sentinel_market.train.planning.resume import describe_command, read_own_state, resumed_training
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, DivergedError, SentinelError
+from sentinel_market.utils.files import exists
 from sentinel_market.utils.mapped import Blob
 
 log = logging.getLogger(__name__)
@@ -181,7 +182,7 @@ class LocalRun:
         step = self.spec.start.steps + self.steps
         target = self._folder.checkpoint_path(step)
         try:
-            if not target.exists():
+            if not exists(target):
                 with self._folder.scratch_folder() as scratch:
                     self._write_newest(scratch)
                     self._folder.add_checkpoint(scratch, step)

@@ -46,7 +46,7 @@ from sentinel_market.utils.errors import (
     RecoverableError,
     SentinelError,
 )
-from sentinel_market.utils.files import expand_path
+from sentinel_market.utils.files import expand_path, is_dir
 from sentinel_market.utils.interrupts import interruptible
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.settings import Settings, load_settings
@@ -157,7 +157,7 @@ def plan_continuation(
     dry_run: bool = False,
 ) -> LocalPlan:
     """Plan a run that continues from a checkpoint, with the earlier options apart from `changes`. Raises UserError."""
-    if not earlier.spec.model.is_on_hub and not Path(earlier.source.model).is_dir():  # The result needs its tokenizer.
+    if not earlier.spec.model.is_on_hub and not is_dir(Path(earlier.source.model)):  # The result needs its tokenizer.
         folder = escape_controls(earlier.source.model)
         raise ConfigError(f"the model's folder {folder} is not on this machine; put a copy there")
     _import_trained_rows(earlier, earlier.choose_default_folder(changes.get("name")), out)

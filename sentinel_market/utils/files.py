@@ -5,6 +5,7 @@ import errno
 import fcntl
 import os
 import sqlite3
+import stat
 import tempfile
 import threading
 from collections.abc import Callable, Iterator
@@ -37,6 +38,35 @@ _PROBE_BYTES: Final = 1 << 20
 def cache_folder() -> Path:
     """Return the folder for files that outlive a reboot, and that can be downloaded or computed again."""
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "sentinel"
+
+
+def exists(path: Path) -> bool:
+    """Like `Path.exists`, but raise OSError for a path that cannot be inspected, such as one on a failing disk.
+
+    The methods of `Path` call such a path missing. A caller would then skip its data, or replace it with new state.
+    """
+    return _read_mode(path) is not None
+
+
+def is_file(path: Path) -> bool:
+    """Like `Path.is_file`, but raise OSError as `exists` does."""
+    return stat.S_ISREG(_read_mode(path) or 0)
+
+
+def is_dir(path: Path) -> bool:
+    """Like `Path.is_dir`, but raise OSError as `exists` does."""
+    return stat.S_ISDIR(_read_mode(path) or 0)
+
+
+def _read_mode(path: Path) -> int | None:
+    try:
+        return path.stat().st_mode
+    except ValueError:  # No file can have this name.
+        return None
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
+            return None
+        raise
 
 
 def describe_os_error(error: OSError, path: Path | None = None) -> str:
@@ -153,7 +183,7 @@ def lock_file(
 
 def find_lock_holder(path: Path) -> int | None:
     """Return the process id in a lock file, or None. A file that nobody has locked does not count."""
-    if not path.exists():
+    if not exists(path):
         return None
     with path.open("rb") as file:
         try:

@@ -14,7 +14,7 @@ from pydantic import AfterValidator, Field, ValidationError, ValidationInfo, fie
 from pydantic_settings import BaseSettings, NoDecode, SettingsConfigDict
 
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.files import expand_path
+from sentinel_market.utils.files import exists, expand_path, is_dir
 from sentinel_market.utils.text import decode_text
 
 _PASSWORD_FILE_NAME: Final = "password"
@@ -97,10 +97,10 @@ class Variables(BaseSettings):
     @classmethod
     def _require_folder(cls, home: Path) -> Path:
         try:
-            exists = home.exists()
+            is_taken = exists(home)
         except OSError as error:
             raise ValueError(f"it cannot be opened ({error.strerror})") from None
-        if exists and not home.is_dir():
+        if is_taken and not is_dir(home):
             raise ValueError("it is not a folder")
         return home
 
@@ -143,7 +143,7 @@ class PasswordSource:
             return self.value
         if self.file is not None:
             file = self.file
-        elif self.default_file is not None and self.default_file.exists():
+        elif self.default_file is not None and exists(self.default_file):
             file = self.default_file
         else:
             return None

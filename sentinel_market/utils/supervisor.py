@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from sentinel_market.utils.errors import FatalError
+from sentinel_market.utils.files import exists
 from sentinel_market.utils.fork_server import STOP_SECONDS, ForkServer
 from sentinel_market.utils.text import escape_controls
 
@@ -156,7 +157,7 @@ def _exec(program: Program, _connection: socket.socket) -> None:
 
 def read_tail(log_file: Path, num_lines: int) -> list[str]:
     """Return the last lines of a log that are not empty, in a form that is safe to print."""
-    if not log_file.exists():
+    if not exists(log_file):
         return []
     tail = log_file.read_bytes()[-_TAIL_BYTES:]
     text = tail.decode(errors="replace").replace("\0", "")

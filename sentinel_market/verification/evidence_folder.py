@@ -20,6 +20,7 @@ from sentinel_market.protocol.job import MAX_JOB_FILE_BYTES, JobSpec
 from sentinel_market.protocol.market import Report
 from sentinel_market.utils.blobs import JsonModel, digest_blob
 from sentinel_market.utils.errors import ConfigError, MalformedError
+from sentinel_market.utils.files import is_file
 from sentinel_market.utils.mapped import Blob, read_mapped
 
 CASE_FILE: Final = "case.json"
@@ -43,7 +44,7 @@ class CaseFile(JsonModel):
 
 def read_file(path: Path, max_bytes: int, digest: str | None = None) -> Blob:
     """Read a file of an evidence folder. Raises ConfigError if the file is missing, too large or has another digest."""
-    if not path.is_file() or path.stat().st_size > max_bytes:
+    if not is_file(path) or path.stat().st_size > max_bytes:
         raise ConfigError(f"{path} is missing or too large; pull the evidence again")
     data = read_mapped(path)
     if digest is not None and digest_blob(data) != digest:

@@ -18,7 +18,7 @@ from sentinel_market.protocol.messages import EmaHistory, Finding, RoundMessage
 from sentinel_market.protocol.settlement import Outcome, Settlement
 from sentinel_market.utils.blobs import JsonModel
 from sentinel_market.utils.errors import MalformedError
-from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.files import exists, write_atomically
 from sentinel_market.verification.periods import PayPeriod, RecordedUpdate, add_update
 from verifier.audits.replays import keep_inputs
 from verifier.audits.spool import find_stored_replica
@@ -166,7 +166,7 @@ class PeriodStore:
     def read_rounds(self, snapshot: JobSnapshot) -> list[RecordedRound]:
         """Return the records since the last `add_rounds`, oldest first. Raises RecoverableError."""
         job = snapshot.job
-        if not self._file.exists() and not job.is_settled:  # The secret must be on the disk before any record has work.
+        if not exists(self._file) and not job.is_settled:  # The secret must be on the disk before any record has work.
             self._save()
         # Records are counted, so that none is drawn twice if the chain's node falls behind the file.
         num_new = max(0, job.rounds - self._saved.rounds)

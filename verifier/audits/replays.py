@@ -22,7 +22,7 @@ from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.messages import Signed, UpdateMessage, open_envelope
 from sentinel_market.protocol.steps import SignedDigests
 from sentinel_market.utils.errors import MalformedError, StoppedError
-from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.files import exists, write_atomically
 from sentinel_market.utils.mapped import read_mapped
 from sentinel_market.verification.periods import RecordedUpdate
 from sentinel_market.verification.replay import StepTensors
@@ -54,7 +54,7 @@ def keep_inputs(session: JobSession, update: str, checkpoints: CheckpointManager
     if stored is None:
         return
     path = find_spool(session) / stored.weights_file
-    if not path.exists():
+    if not exists(path):
         with suppress(MalformedError):  # The checkpoint is lost, which `read_kept_weights` reports.
             stages = checkpoints.read_weights(stored.checkpoint)
             write_atomically(path, *list_file_parts({str(stage): weights for stage, weights in enumerate(stages)}))

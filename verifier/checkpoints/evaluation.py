@@ -24,7 +24,7 @@ from sentinel_market.protocol.causes import DIVERGED_MODEL
 from sentinel_market.protocol.messages import ValidationLossMessage, to_micronats
 from sentinel_market.protocol.rounds import evaluation_part_size
 from sentinel_market.utils.errors import ProcessFailedError
-from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.files import exists, write_atomically
 from verifier.checkpoints.generation import schedule_generation
 from verifier.checkpoints.manager import CheckpointManager
 from verifier.context import JobContext
@@ -60,7 +60,7 @@ class ValidationEvaluator:
         self._pending: deque[_PendingEvaluation] = deque()
         # The count is on the disk. Otherwise a worker could reset the count with a claim, which reloads an idle job.
         self._failures_file = session.participant.directory / session.job_id / "evaluations" / "failures"
-        self._failures = int(self._failures_file.read_text()) if self._failures_file.exists() else 0
+        self._failures = int(self._failures_file.read_text()) if exists(self._failures_file) else 0
         self._has_uploaded_results = False
         messages = session.feed.messages(ValidationLossMessage)
         self._measured = [signed.message for signed in messages if signed.signer == session.participant.key.address]

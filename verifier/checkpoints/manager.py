@@ -29,7 +29,7 @@ from sentinel_market.node.job.session import RETRY_SECONDS, JobSession
 from sentinel_market.node.job.snapshot import JobSnapshot
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError, RecoverableError, StoppedError
-from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.files import exists, write_atomically
 from sentinel_market.utils.mapped import Blob
 
 log = logging.getLogger(__name__)
@@ -115,7 +115,7 @@ class CheckpointManager:
     def write_blob(self, *parts: Blob) -> str:
         """Write a blob from its parts, and return the digest. The write is durable, as this may be the only copy."""
         digest = digest_blob(*parts)
-        if not (self._directory / digest).exists():
+        if not exists(self._directory / digest):
             write_atomically(self._directory / digest, *parts)
         return digest
 

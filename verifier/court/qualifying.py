@@ -19,7 +19,7 @@ from sentinel_market.protocol.messages import (
 )
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError
-from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.files import exists, write_atomically
 from sentinel_market.utils.mapped import Blob, read_mapped
 from sentinel_market.verification.claims import StepClaim
 from sentinel_market.verification.evidence import encode_evidence
@@ -42,7 +42,7 @@ class QualifyingSteps:
 
     def find_class(self, worker: LeaseId) -> str | None:
         """Return the id of the class in which a worker has qualified, or None."""
-        return next((class_id for class_id in self._class_ids if self._index_file(worker, class_id).exists()), None)
+        return next((class_id for class_id in self._class_ids if exists(self._index_file(worker, class_id))), None)
 
     def store(self, claim: StepClaim) -> str:
         """Write the tensors of a step, and return their digest."""
@@ -61,7 +61,7 @@ class QualifyingSteps:
     def read(self, worker: LeaseId, class_id: str) -> tuple[StepEvidence, Blob] | None:
         """Return a worker's qualifying step with its tensors, or None if a file is absent or damaged."""
         index_file = self._index_file(worker, class_id)
-        if not index_file.exists():
+        if not exists(index_file):
             return None
         evidence = _read_index(index_file)
         if evidence is not None:

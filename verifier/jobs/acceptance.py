@@ -35,6 +35,7 @@ from sentinel_market.protocol.messages import MAX_INDEX_BYTES
 from sentinel_market.protocol.pay_waits import count_replays
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, ProcessFailedError
+from sentinel_market.utils.files import exists
 from sentinel_market.utils.isolation import START_SECONDS, ChildProcess, call_all, limit_memory
 from sentinel_market.utils.memory import add_wsl_hint, free_memory
 from sentinel_market.utils.text import describe_shortage, format_gigabytes
@@ -88,7 +89,7 @@ def inspect_job(
     """
     for compute_class in spec.classes:
         policy.require_class(compute_class)
-    is_approved = _find_model_marker(participant, job).exists()
+    is_approved = exists(_find_model_marker(participant, job))
     if not is_approved:
         policy.require_model_access(spec.model, job.submitter)
         policy.require_named_workers(spec.model, job.terms.allowed_workers)

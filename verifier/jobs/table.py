@@ -43,7 +43,7 @@ from sentinel_market.utils.errors import (
     StoppedError,
     TransactionRejectedError,
 )
-from sentinel_market.utils.files import disk_errors, require_working_disks
+from sentinel_market.utils.files import disk_errors, exists, require_working_disks
 from sentinel_market.utils.text import escape_controls, format_count
 from sentinel_market.verification.periods import PayPeriod, list_due
 from verifier.audits.spool import fetch_spooled
@@ -205,7 +205,7 @@ class JobTable:
 
     def _can_settle(self, job: Job) -> bool:
         """Return whether a job has held pay whose pay periods are on this machine."""
-        return job.payroll.steps.held > 0 and find_periods_file(self._participant, job.id).exists()
+        return job.payroll.steps.held > 0 and exists(find_periods_file(self._participant, job.id))
 
     def _needs_verifier(self, job: Job) -> bool:
         """Return whether a job takes records, or has held pay that this verifier may be able to settle."""

@@ -13,7 +13,7 @@ from sentinel_market.network.keys import Keystore
 from sentinel_market.node.machine.hours import local_time
 from sentinel_market.node.pause import PauseSwitch
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.files import exists, write_atomically
 from sentinel_market.utils.settings import Settings
 
 _OPTIONS_JSON: Final = TypeAdapter(RoleOptions)
@@ -59,7 +59,7 @@ def read_program(settings: Settings, name: str) -> Program:
 
 def has_joined(settings: Settings, name: str) -> bool:
     """Return whether an identity has joined or run before."""
-    if _options_path(settings, name).exists():
+    if exists(_options_path(settings, name)):
         return True
     return any(consent.name == name for consent in read_consents(settings))
 

@@ -14,7 +14,7 @@ import psutil
 from sentinel_market.cli.membership.consent import Consent
 from sentinel_market.network.keys import Keystore
 from sentinel_market.utils.errors import ConfigError, FatalError
-from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.files import exists, write_atomically
 from sentinel_market.utils.settings import Settings
 
 _INHERITED: Final = re.compile(
@@ -160,7 +160,7 @@ def _write_unit(
     )
     config_home = Path(environment.get("XDG_CONFIG_HOME") or Path.home() / ".config")
     path = config_home / "systemd" / "user" / f"sentinel-{name}.service"
-    if path.exists() and _environment_line(path.read_text()) != _environment_line(unit):
+    if exists(path) and _environment_line(path.read_text()) != _environment_line(unit):
         raise ConfigError(f"{path} belongs to another SENTINEL_HOME; delete it, or rename it")
     write_atomically(path, unit)
     return path

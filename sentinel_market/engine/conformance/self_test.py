@@ -34,7 +34,7 @@ from sentinel_market.engine.compute.fusion import Implementation
 from sentinel_market.engine.compute.products import integer_matmul
 from sentinel_market.engine.conformance.vectors import compute_digests, load_vectors, normals, temporary_store
 from sentinel_market.utils.errors import ConfigError, ProcessFailedError
-from sentinel_market.utils.files import cache_folder, describe_os_error, lock_file, write_atomically
+from sentinel_market.utils.files import cache_folder, describe_os_error, exists, lock_file, write_atomically
 from sentinel_market.utils.isolation import START_SECONDS, run_isolated
 from sentinel_market.utils.memory import release_free_memory, reuse_freed_memory
 from sentinel_market.utils.version import __version__
@@ -220,7 +220,7 @@ def _choose_implementation(
         failures.append(failure)
     result = SelfTest(chosen, tuple(dict.fromkeys(failures)))
     first_error = path.with_suffix(".error")
-    is_final = not has_error or (chosen is not None and first_error.exists())
+    is_final = not has_error or (chosen is not None and exists(first_error))
     if is_final:
         write_atomically(path, _STORED_RESULT.dump_json(result))
         first_error.unlink(missing_ok=True)
@@ -252,7 +252,7 @@ def _identify_compiler(device: str) -> list[object]:
     """Return facts that change when the compiler or Python's headers are installed, upgraded or replaced."""
     # Inductor compiles C++ for a CPU, and Triton builds its launchers in C.
     variable, defaults = ("CXX", ["g++", "clang++"]) if is_cpu(device) else ("CC", ["gcc", "clang"])
-    facts: list[object] = [Path(sysconfig.get_path("include"), "Python.h").exists()]
+    facts: list[object] = [exists(Path(sysconfig.get_path("include"), "Python.h"))]
     names = [os.environ[variable]] if variable in os.environ else defaults
     for name in names:
         path = shutil.which(name)

@@ -23,7 +23,7 @@ from sentinel_market.engine.corpus.sequences import Corpus, Sequences
 from sentinel_market.engine.corpus.shard_codec import decode_shard, encode_shard
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, MalformedError
-from sentinel_market.utils.files import cache_folder, disk_errors
+from sentinel_market.utils.files import cache_folder, disk_errors, is_file
 from sentinel_market.utils.mapped import Blob
 
 Fetch = Callable[[str], Blob | None]
@@ -119,7 +119,7 @@ def open_local_shards(corpus: Corpus) -> Fetch:
     entries = {digest: index * _INDEX_ENTRY.size for index, digest in enumerate(corpus.shards)}
 
     def fetch(digest: str) -> bytes | None:
-        file_size = path.stat().st_size if path.is_file() else 0
+        file_size = path.stat().st_size if is_file(path) else 0
         if file_size < len(corpus.shards) * _INDEX_ENTRY.size:
             return None
         with path.open("rb") as file:
@@ -133,7 +133,7 @@ def open_local_shards(corpus: Corpus) -> Fetch:
 
 def has_local_shards(corpus: Corpus) -> bool:
     """Return whether the corpus has no shards, or this machine has their file."""
-    return not corpus.shards or _shard_file(corpus.shards).is_file()
+    return not corpus.shards or is_file(_shard_file(corpus.shards))
 
 
 def make_shard_reader(fetch: Fetch, *, seq_len: int, vocab_size: int, max_bytes: int) -> Callable[[str], Sequences]:

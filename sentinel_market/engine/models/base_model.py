@@ -50,7 +50,7 @@ from sentinel_market.engine.models.quantized_files import (
 )
 from sentinel_market.engine.models.tensor_names import published_shapes, with_tensor_names
 from sentinel_market.utils.errors import ConfigError, DownloadError
-from sentinel_market.utils.files import expand_path, write_atomically
+from sentinel_market.utils.files import expand_path, is_dir, is_file, write_atomically
 
 # Weight files with more bytes than this per parameter are refused as implausibly large.
 _MAX_BYTES_PER_PARAMETER: Final = 8
@@ -68,7 +68,7 @@ def resolve_model(model: ModelSection) -> tuple[ModelSection, Path]:
         HubUnreachableError: The hub does not answer, and the model is not in its cache.
     """
     folder = expand_path(model.name)
-    if not folder.is_dir():
+    if not is_dir(folder):
         folder = hub.download_small_files(model)
         model = with_config(replace(model, revision=folder.name), folder)  # A snapshot is named after its commit.
         catalog = _find_published_catalog(model, folder)
@@ -99,7 +99,7 @@ def with_config(model: ModelSection, folder: Path, **overrides: object) -> Model
 
 def has_weights(model: ModelSection) -> bool:
     """Return whether a model from `resolve_model` has weights. Otherwise training starts from random ones."""
-    in_folder = any(Path(model.name, file).is_file() for file in (SINGLE_FILE, INDEX_FILE))
+    in_folder = any(is_file(Path(model.name, file)) for file in (SINGLE_FILE, INDEX_FILE))
     return model.is_on_hub or model.is_pretrained or in_folder
 
 
@@ -151,7 +151,7 @@ def require_base_model(
             raise _missing_folder(model)
         # The Hugging Face cache may hold files that were downloaded with a token, so `public_only` must not read it.
         cached = hub.snapshot_folder(model) / file.name
-        if not public_only and cached.is_file():
+        if not public_only and is_file(cached):
             return store.read_chunks(cached)
         return hub.stream_file(model, file, anonymous=public_only, max_bandwidth=max_bandwidth)
 
@@ -221,7 +221,7 @@ def read_stored_rows(model: ModelSection, name: str, rows: Sequence[int]) -> Ten
         tensor = _require_catalog(model, public_only=False).tensors[name]
     else:
         tensor = read_local_tensors(folder, model.name)[name]
-    is_local = (folder / tensor.file).is_file()
+    is_local = is_file(folder / tensor.file)
     row_bytes = tensor.nbytes // tensor.shape[0]
     content = bytearray()
     for row in rows:

@@ -29,6 +29,7 @@ from sentinel_market.engine.models.layout import embedding_and_head_names
 from sentinel_market.engine.models.quantized_files import find_quantized_tensors, has_quantized_files
 from sentinel_market.engine.models.tensor_names import is_unused_tensor, published_shapes, with_tensor_names
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.files import is_file
 
 SINGLE_FILE: Final = "model.safetensors"
 INDEX_FILE: Final = "model.safetensors.index.json"
@@ -72,7 +73,7 @@ def weights_among(names: Iterable[str]) -> list[str]:
 def require_file(path: Path, source: str) -> None:
     """Raise ConfigError unless the file is there with its content."""
     try:
-        if not path.is_file():
+        if not is_file(path):
             problem = "is a broken link" if path.is_symlink() else "is missing"
             raise ConfigError(f"{path.name} of {source} {problem}; get the model again, with all its files")
         with path.open("rb") as file:
@@ -153,7 +154,7 @@ def weight_files(folder: Path, names: Collection[str], source: str) -> list[str]
 def _read_shard_names(index_path: Path, source: str) -> list[str]:
     """Return the shards that an untrusted index names, after checking its size and the names."""
     label = f"{INDEX_FILE} of {source}"
-    if index_path.is_file() and index_path.stat().st_size > MAX_SHARD_INDEX_BYTES:
+    if is_file(index_path) and index_path.stat().st_size > MAX_SHARD_INDEX_BYTES:
         raise ConfigError(f"{label} is larger than {MAX_SHARD_INDEX_BYTES >> 20} MiB; choose another model")
     index = read_json(index_path, source)
     weight_map = index.get("weight_map")

@@ -28,7 +28,7 @@ from sentinel_market.engine.models.catalog import CATALOG_JSON, LENGTH_BYTES, TE
 from sentinel_market.engine.models.folder import describe_folder
 from sentinel_market.engine.models.tensor_names import assemble_parameter
 from sentinel_market.utils.errors import ConfigError, JobUnavailableError
-from sentinel_market.utils.files import cache_folder, write_atomically
+from sentinel_market.utils.files import cache_folder, exists, is_dir, is_file, write_atomically
 
 Chunks = Generator[bytes]
 """The content of a file, piece by piece."""
@@ -100,7 +100,7 @@ def load_stored_tensor(model: ModelSection, name: str) -> Tensor:
         ConfigError: The store lacks it, or its file is damaged.
     """
     path = tensor_path(model.digest, name)
-    if not (TENSOR_NAME.fullmatch(name.replace("@", ".")) and path.is_file()):
+    if not (TENSOR_NAME.fullmatch(name.replace("@", ".")) and is_file(path)):
         raise ConfigError(f"the weights of {model.name} in {path.parent} have no {name}; choose another model")
     return _map_tensor(path)
 
@@ -171,7 +171,7 @@ def open_model(catalog: Catalog, revision: str = "") -> None:
             os.close(previous_lock)
         if find_catalog(catalog.digest) is None:
             with _write_lock(folder):
-                if revision and not (folder / _CATALOG_FILE).exists():
+                if revision and not exists(folder / _CATALOG_FILE):
                     write_atomically(folder / _REVISION_FILE, revision)
                 write_atomically(folder / _CATALOG_FILE, CATALOG_JSON.dump_json(catalog))
     with suppress(OSError):
@@ -251,7 +251,7 @@ def missing_bytes(catalog: Catalog, tensors: Collection[TensorHeader], *, public
     usable = {file.name for file in catalog.files if not public_only or _is_public_file(catalog.digest, file)}
     size = 0
     for tensor in tensors:
-        is_stored = tensor.file in usable and tensor_path(catalog.digest, tensor.name).is_file()
+        is_stored = tensor.file in usable and is_file(tensor_path(catalog.digest, tensor.name))
         if not is_stored:
             size += _TENSOR_HEADER_BYTES + tensor.nbytes
     return size
@@ -264,7 +264,7 @@ def mark_public(digest: str, file: WeightFile) -> None:
 
 def is_public_model(digest: str) -> bool:
     """Return whether this machine has downloaded a file of this model without a token."""
-    return (store_folder() / digest / _PUBLIC_FOLDER).is_dir()
+    return is_dir(store_folder() / digest / _PUBLIC_FOLDER)
 
 
 def list_downloaded_models() -> list[DownloadedModel]:
@@ -355,14 +355,14 @@ def _path_in(folder: Path, tensor: TensorHeader) -> Path:
 
 
 def _is_public_file(digest: str, file: WeightFile) -> bool:
-    return (store_folder() / digest / _PUBLIC_FOLDER / file.digest).is_file()
+    return is_file(store_folder() / digest / _PUBLIC_FOLDER / file.digest)
 
 
 def _folder_bytes(folder: Path) -> int:
     size = 0
     for path in folder.rglob("*"):
         with suppress(FileNotFoundError):  # A download has just moved it.
-            size += path.stat().st_size if path.is_file() else 0
+            size += path.stat().st_size if is_file(path) else 0
     return size
 
 
@@ -406,7 +406,7 @@ def _write_errors() -> Iterator[None]:
 def _is_pinned(folder: Path) -> bool:
     for pin in (folder / _PINS_FOLDER).glob("[!.]*"):
         with suppress(FileNotFoundError):  # Another process is evicting the model.
-            if Path(os.fsdecode(pin.read_bytes())).is_file():
+            if is_file(Path(os.fsdecode(pin.read_bytes()))):
                 return True
     return False
 

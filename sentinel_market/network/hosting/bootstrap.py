@@ -24,7 +24,7 @@ from sentinel_market.network.manifest import Network
 from sentinel_market.network.testnet.faucet_key import DAY_SECONDS, FaucetKey
 from sentinel_market.utils.amounts import TEST_CURRENCY, format_amount
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.files import exists, write_atomically
 
 OPERATOR: Final = "operator"
 """The identity that deploys, is the first owner, funds its verifiers, and gets the coordinator's fees."""
@@ -127,7 +127,7 @@ class Bootstrapper:
         file = self._folder.faucet_file
         cap = self._options.parse_faucet_cap()
         now = reader.head_time()
-        if not file.exists():
+        if not exists(file):
             write_atomically(file, FaucetKey(secret=secrets.token_hex(32)).to_bytes())
         last = FaucetKey.load(file)
         if cap != last.cap or now - last.refilled_at >= DAY_SECONDS:

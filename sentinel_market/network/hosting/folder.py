@@ -12,7 +12,7 @@ from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.network.manifest import Network, load_network
 from sentinel_market.network.testnet.faucet_key import FAUCET_FILE_NAME
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.files import exists, is_dir, write_atomically
 from sentinel_market.utils.settings import PasswordSource, Settings
 
 
@@ -92,10 +92,10 @@ class NetworkFolder:
 
     def discard_if_temporary(self) -> None:
         """Delete the files of a temporary network. The marker file is deleted last, so a retry can finish the job."""
-        if not self.temporary_file.exists():
+        if not exists(self.temporary_file):
             return
         for path in self.path.iterdir():
-            if path.is_dir():
+            if is_dir(path):
                 shutil.rmtree(path)
             elif path != self.temporary_file:
                 path.unlink()
@@ -103,12 +103,12 @@ class NetworkFolder:
 
     def require_readable(self) -> None:
         """Raise ConfigError if this release cannot read the folder's network. Call it before any file is written."""
-        if self.coordinator_file.exists() and not self.temporary_file.exists():
+        if exists(self.coordinator_file) and not exists(self.temporary_file):
             load_network(self.coordinator_file)
 
     def holds(self, network: Network) -> bool:
         """Return whether this folder's network has the same contracts as `network`."""
-        return self.coordinator_file.exists() and load_network(self.coordinator_file).contracts == network.contracts
+        return exists(self.coordinator_file) and load_network(self.coordinator_file).contracts == network.contracts
 
     def read_join_line(self) -> str:
         """Return the join line of the last start."""
@@ -116,7 +116,7 @@ class NetworkFolder:
 
     def read_options(self) -> ShareOptions | None:
         """Return the options of the network, or None if none is deployed."""
-        if not self.coordinator_file.exists():
+        if not exists(self.coordinator_file):
             return None
         try:
             return ShareOptions.model_validate_json(self.options_file.read_bytes())
@@ -126,7 +126,7 @@ class NetworkFolder:
     def choose_password(self, settings: Settings) -> PasswordSource:
         """Return the keys' password, from the folder or the settings. If neither has it, write a random password."""
         file = self.path / "password"
-        if file.exists():
+        if exists(file):
             return PasswordSource(file=file)
         if settings.password.value is not None or settings.password.file is not None:
             return settings.password
@@ -142,7 +142,7 @@ class NetworkFolder:
 def find_join_line(settings: Settings, network: Network) -> str | None:
     """Return the line with which others join the network in use, or None if it has no coordinator."""
     folder = NetworkFolder.in_home(settings)
-    if folder.join_line_file.exists() and folder.holds(network):
+    if exists(folder.join_line_file) and folder.holds(network):
         return folder.read_join_line()
     if network.coordinator is None:
         return None

@@ -35,7 +35,7 @@ from sentinel_market.network.testnet.hardhat import Hardhat
 from sentinel_market.network.testnet.process import HOST
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, CoordinatorUnavailableError, SentinelError
-from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.files import exists, write_atomically
 from sentinel_market.utils.logs import rotate_logs
 from sentinel_market.utils.ports import port_error, require_free_port
 from sentinel_market.utils.settings import PasswordSource, Settings
@@ -254,15 +254,15 @@ def _prepare_certificate(folder: NetworkFolder, options: ShareOptions) -> str | 
     """Write the coordinator's TLS file, and return the certificate that it will show."""
     if options.behind_proxy:
         return None
-    if not folder.coordinator_file.exists():
+    if not exists(folder.coordinator_file):
         write_atomically(folder.tls_file, make_certificate())
     return leaf_certificate(folder.tls_file.read_bytes())
 
 
 def _create_node(folder: NetworkFolder, options: ShareOptions, log_file: Path) -> Anvil | Hardhat:
     """Return the test chain: with its saved state if the contracts are deployed, and otherwise a new one."""
-    if folder.coordinator_file.exists():
-        if not folder.chain_file.exists():
+    if exists(folder.coordinator_file):
+        if not exists(folder.chain_file):
             raise ConfigError(f"the chain's state {folder.chain_file} is missing; restore it from a backup")
         chain_id = load_network(folder.coordinator_file).chain_id
     else:
@@ -282,7 +282,7 @@ def _deploy_once(
     Args:
         pin: The certificate that members will pin. None trusts public authorities.
     """
-    if folder.coordinator_file.exists():
+    if exists(folder.coordinator_file):
         return load_network(folder.coordinator_file)
     log.info("Deploying the contracts ...")
     plan = TransactionPlan(None)
@@ -363,7 +363,7 @@ def _discard_temporary_network(settings: Settings) -> None:
     """Delete the home's own network if it is temporary, so that no command looks for its chain."""
     folder = NetworkFolder.in_home(settings)
     file = settings.network_file
-    if folder.temporary_file.exists() and file.exists() and folder.holds(load_network(file)):
+    if exists(folder.temporary_file) and exists(file) and folder.holds(load_network(file)):
         file.unlink()
     folder.discard_if_temporary()
 
@@ -371,7 +371,7 @@ def _discard_temporary_network(settings: Settings) -> None:
 def _require_replaceable(settings: Settings) -> None:
     """Raise ConfigError if the home has joined another network, whose network file this start would replace."""
     file = settings.network_file
-    if not file.exists():
+    if not exists(file):
         return
     joined = load_network(file)
     if not joined.temporary and not NetworkFolder.in_home(settings).holds(joined):
@@ -381,7 +381,7 @@ def _require_replaceable(settings: Settings) -> None:
 def _require_compatible_jobs(folder: NetworkFolder, network: Network) -> None:
     """Raise ConfigError if this start would change the protocol or the numerics under running jobs or held pay."""
     file = folder.compatibility_file
-    if file.exists() and file.read_text(encoding="utf-8") == COMPATIBILITY_TAG:
+    if exists(file) and file.read_text(encoding="utf-8") == COMPATIBILITY_TAG:
         return
     with closing(ChainClient.connect(network)) as chain:
         running = sorted(job.number for job in chain.market.iter_jobs() if not job.is_settled)

@@ -19,7 +19,7 @@ from typing import Any, Final, Literal
 
 from sentinel_market.protocol.signing import CURVE_ORDER, SigningKey, to_checksum_address
 from sentinel_market.utils.errors import KeystoreError
-from sentinel_market.utils.files import describe_os_error, find_lock_holder, lock_file, write_atomically
+from sentinel_market.utils.files import describe_os_error, exists, find_lock_holder, lock_file, write_atomically
 
 Kind = Literal["hot", "cold"]
 NAME_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,31}")
@@ -72,7 +72,7 @@ class Keystore:
         """Raise KeystoreError unless a new identity can have this name."""
         for kind in ("hot", "cold"):
             file = self.path(name, kind)
-            if file.exists():
+            if exists(file):
                 raise KeystoreError(f"{file} already exists; choose a name other than {name!r}")
 
     def complete(self, name: str, password: str, *, light: bool = False) -> Identity:
@@ -80,22 +80,22 @@ class Keystore:
         _require_password(password)
         cold = self.path(name, "cold")
         hot = self.path(name, "hot")
-        if cold.exists() or hot.exists():
+        if exists(cold) or exists(hot):
             self.open_cold(name, password)
         for file in (cold, hot):
-            if not file.exists():
+            if not exists(file):
                 _write_new_key(file, password, light=light)
         return self.get(name)
 
     def has(self, name: str) -> bool:
         """Return whether both keys of an identity exist."""
-        return self.path(name, "cold").exists() and self.path(name, "hot").exists()
+        return exists(self.path(name, "cold")) and exists(self.path(name, "hot"))
 
     def identities(self) -> list[Identity]:
         """Return the identities that have both keys, sorted by name."""
         identities = []
         for name in self._list_names():
-            if NAME_PATTERN.fullmatch(name) and self.path(name, "cold").exists():
+            if NAME_PATTERN.fullmatch(name) and exists(self.path(name, "cold")):
                 identities.append(self.get(name))
         return identities
 
@@ -150,7 +150,7 @@ class Keystore:
         """Return the key that will replace the hot key. It is made once, so an interrupted rotation reuses it."""
         self.open_hot(name, password)  # Check the password, so that the old and the new key share it.
         file = self._next_path(name)
-        if not file.exists():
+        if not exists(file):
             _write_new_key(file, password, light=light)
         return self._decrypt_file(file, name, password)
 
@@ -158,7 +158,7 @@ class Keystore:
         """Promote the next hot key, and return the file of the retired one."""
         present = self.path(name, "hot")
         retired = self.directory / f"{name}.hot-{self._read_address(present, name).lower()}.json"
-        if not retired.exists():
+        if not exists(retired):
             os.link(present, retired)
         self._next_path(name).replace(present)
         return retired
@@ -222,7 +222,7 @@ def _write_key(file: Path, secret: bytes, password: str, *, light: bool) -> None
     content = create_keyfile_json(secret, password.encode("utf-8"), kdf="scrypt", iterations=iterations)
     # Another command may have taken the name during the slow encryption.
     with lock_file(file.parent / ".lock"):
-        if file.exists():
+        if exists(file):
             raise KeystoreError(f"{file} already exists; choose another name")
         write_atomically(file, json.dumps(content))
 

@@ -23,7 +23,7 @@ from sentinel_market.network.testnet.proxy import RpcProxy
 from sentinel_market.network.testnet.tools import find_anvil
 from sentinel_market.network.transport.http import NETWORK_ERRORS, HttpClient
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, DiskError
-from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.files import exists, write_atomically
 
 log = logging.getLogger(__name__)
 
@@ -92,7 +92,7 @@ class Anvil:
         unpacked = self._state_file.with_name("chain-to-load.json")
         with self._saving():
             self._end_process()
-            if self._state_file.exists():
+            if exists(self._state_file):
                 write_atomically(unpacked, json.dumps(compact_state(self._read_state())))
                 command += ["--load-state", str(unpacked)]
             self._child = wait_until_ready(

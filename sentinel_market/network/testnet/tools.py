@@ -17,7 +17,7 @@ from typing import Final
 
 from sentinel_market.network.testnet.process import ServerProcess
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.files import cache_folder, lock_file
+from sentinel_market.utils.files import cache_folder, exists, lock_file
 from sentinel_market.utils.settings import environment_without_settings
 
 log = logging.getLogger(__name__)
@@ -78,16 +78,16 @@ def ensure_tools() -> Path:
         OSError: The cache cannot be written.
     """
     checkout = (_PROJECT / "package.json").resolve().parent
-    if (checkout / "node_modules" / ".installed").exists():  # `make setup` leaves this stamp.
+    if exists(checkout / "node_modules" / ".installed"):  # `make setup` leaves this stamp.
         return checkout
     digest = hashlib.sha256()
     for name in _PROJECT_FILES:
         digest.update((_PROJECT / name).read_bytes())
     folder = cache_folder().absolute() / "chain-tools" / f"{sysconfig.get_platform()}-{digest.hexdigest()[:16]}"
-    if not (folder / "node_modules").exists():
+    if not exists(folder / "node_modules"):
         log.info("Downloading Hardhat and Anvil to %s. This happens only once ...", folder)
         with lock_file(folder.parent / "download.lock"):
-            if not (folder / "node_modules").exists():
+            if not exists(folder / "node_modules"):
                 _download(folder)
     return folder
 

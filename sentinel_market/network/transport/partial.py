@@ -16,7 +16,7 @@ from typing import BinaryIO, Final, Literal
 
 from sentinel_market.network.transport.api import KEEP_PARTS_SECONDS
 from sentinel_market.utils.errors import DiskError
-from sentinel_market.utils.files import cache_folder, describe_os_error, disk_errors
+from sentinel_market.utils.files import cache_folder, describe_os_error, disk_errors, exists
 from sentinel_market.utils.mapped import LARGE_BYTES, Blob, map_file
 
 _BUFFER_BYTES: Final = 2 << 20
@@ -35,7 +35,7 @@ class PartialDownload:
         self._file: BinaryIO | None = None
         self._buffer = bytearray()
         with self._using_disk():
-            if self._path.exists():
+            if exists(self._path):
                 self._file = _open_locked(self._path, "r+b")
             if self._file is not None:
                 self.size = self._file.seek(0, os.SEEK_END)

@@ -26,6 +26,7 @@ from sentinel_market.protocol.market import NO_CHECKPOINT, RoundRecord
 from sentinel_market.protocol.messages import MAX_INDEX_BYTES
 from sentinel_market.protocol.rounds import count_paid_steps
 from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError
+from sentinel_market.utils.files import exists
 from sentinel_market.utils.mapped import Blob
 
 log = logging.getLogger(__name__)
@@ -265,7 +266,7 @@ class CheckpointSource:
         return self.read_manifest(checkpoint).stages[stage]
 
     def _has(self, digest: str) -> bool:
-        is_local = self.directory is not None and (self.directory / digest).exists()
+        is_local = self.directory is not None and exists(self.directory / digest)
         return is_local or self.coordinator.has_blob(self.job_id, digest)
 
     def _read(self, digest: str, max_bytes: int) -> Blob:

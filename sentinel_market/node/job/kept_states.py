@@ -20,7 +20,7 @@ from sentinel_market.engine.compute.mapped import from_buffer
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.protocol.costs.storage import KEEP_DATA_SECONDS
 from sentinel_market.utils.errors import MalformedError
-from sentinel_market.utils.files import describe_os_error
+from sentinel_market.utils.files import describe_os_error, is_file
 from sentinel_market.utils.mapped import Blob, read_mapped, write_or_link
 
 log = logging.getLogger(__name__)
@@ -43,7 +43,7 @@ class KeptStates:
 
     def count_bytes(self, job_id: str = "") -> int:
         """Return the size of one job's states, or by default of all."""
-        return sum(path.stat().st_size for path in (self.folder / job_id).rglob("*") if path.is_file())
+        return sum(path.stat().st_size for path in (self.folder / job_id).rglob("*") if is_file(path))
 
     def find_steps(self, job_id: str, stage: int) -> int | None:
         """Return the steps of a stage's kept state, or None."""

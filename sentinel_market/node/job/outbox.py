@@ -20,6 +20,7 @@ from sentinel_market.network.transport.client import CoordinatorClient, RequestR
 from sentinel_market.protocol.messages import Envelope
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError
+from sentinel_market.utils.files import is_file
 from sentinel_market.utils.mapped import Blob, read_mapped, write_or_link
 
 log = logging.getLogger(__name__)
@@ -156,7 +157,7 @@ class Outbox:
             needed = {digest for upload in self._uploads for digest in upload.blobs}
             needed |= {digest_blob(upload.job_file) for upload in self._uploads if upload.job_file}
         for path in self._directory.iterdir():
-            if path.name not in needed and path.is_file():
+            if path.name not in needed and is_file(path):
                 path.unlink()
 
     def is_empty(self, feed_id: str | None, *, wait: float = 0.0) -> bool:

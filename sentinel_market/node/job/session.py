@@ -35,6 +35,7 @@ from sentinel_market.utils.errors import (
     RecoverableError,
     TransactionRejectedError,
 )
+from sentinel_market.utils.files import exists
 from sentinel_market.utils.mapped import Blob
 
 log = logging.getLogger(__name__)
@@ -116,7 +117,7 @@ class JobSession:
 
     def __exit__(self, *_: object) -> None:
         self._closed.set()
-        if self.snapshot.job.has_ended and not find_periods_file(self.participant, self.job_id).exists():
+        if self.snapshot.job.has_ended and not exists(find_periods_file(self.participant, self.job_id)):
             shutil.rmtree(self.participant.directory / self.job_id, ignore_errors=True)
 
     @property

@@ -19,7 +19,7 @@ from sentinel_market.protocol.listing import LISTING_SECONDS, MAX_AMOUNT, Listed
 from sentinel_market.protocol.messages import to_printable
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import FatalError, ProtocolMismatchError, RecoverableError, TransactionRejectedError
-from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.files import exists, write_atomically
 
 log = logging.getLogger(__name__)
 
@@ -165,7 +165,7 @@ class ListingHeartbeat(BackgroundLoop):
 def _identify_machine(directory: Path) -> str:
     """Return an id that outlasts a restart. The id includes the host's name, because a disk can be cloned."""
     path = directory / "instance"
-    if not path.exists():
+    if not exists(path):
         write_atomically(path, secrets.token_hex(16))
     return digest_blob(path.read_bytes() + os.fsencode(platform.node()))[:16]
 

@@ -19,7 +19,7 @@ from sentinel_market.train.data.tokenizer_files import SHARED_SETTINGS_FILE, TOK
 from sentinel_market.train.output.record import RunSources
 from sentinel_market.utils.blobs import JsonModel
 from sentinel_market.utils.errors import ConfigError, MalformedError
-from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.files import exists, write_atomically
 from sentinel_market.utils.text import format_gigabytes
 
 log = logging.getLogger(__name__)
@@ -98,6 +98,6 @@ def fetch_sources(history: JobHistory, store_folder: Path) -> RunSources:
         files[SHARED_SETTINGS_FILE] = json.dumps(settings)
         files["generation_config.json"] = json.dumps({"eos_token_id": shared.stop_ids})
     for name, content in files.items():
-        if not (folder / name).exists():
+        if not exists(folder / name):
             write_atomically(folder / name, content.encode())
     return RunSources(model=str(folder), chat=shared.chat, saved_template=shared.saved_template)

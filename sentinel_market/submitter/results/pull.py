@@ -45,6 +45,7 @@ from sentinel_market.train.output.record import (
     read_record,
 )
 from sentinel_market.utils.errors import ConfigError, SentinelError
+from sentinel_market.utils.files import exists, is_file
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.text import format_count, format_duration
 
@@ -113,7 +114,7 @@ def pull_result(
                 history, folder, run, receipt=receipt, past=past, download=download, base_folder=base_folder
             )
     elif optimizer:
-        for subfolder in filter(Path.exists, (folder / BEST_FOLDER, *_list_saved(history, folder, number).values())):
+        for subfolder in filter(exists, (folder / BEST_FOLDER, *_list_saved(history, folder, number).values())):
             try:
                 add_optimizer_state(history, subfolder)
             except ConfigError as error:  # The coordinator may still have the other checkpoints.
@@ -122,7 +123,7 @@ def pull_result(
 
     # The result is complete by now, so a full disk or a broken connection cannot take it away.
     for saved, target in _list_saved(history, folder, number).items():
-        if record is None and not target.exists():
+        if record is None and not exists(target):
             try:
                 with download:
                     blobs = download.fetch(saved)
@@ -181,7 +182,7 @@ def _find_incomplete_result(
     history: JobHistory, folder: Path, *, record: int | None, merge: bool, optimizer: bool
 ) -> int | None:
     """Return the record's number if the folder has the requested result already, but lacks some of its parts."""
-    receipt = read_receipt(folder) if (folder / RECORD_FILE).is_file() else None
+    receipt = read_receipt(folder) if is_file(folder / RECORD_FILE) else None
     if receipt is None or receipt.job_id != history.job.id:
         return None
     run = read_record(folder)
@@ -189,9 +190,9 @@ def _find_incomplete_result(
     if record not in (None, number) or (merge and run.model.is_lora and not run.merged):
         return None
     saved = _list_saved(history, folder, number).values()
-    results = filter(Path.exists, (folder, folder / BEST_FOLDER, *saved))
+    results = filter(exists, (folder, folder / BEST_FOLDER, *saved))
     lacks_optimizer = optimizer and not all(has_optimizer_state(result, read_record(result)) for result in results)
-    lacks_saved = record is None and number == _record_number(history, None) and not all(map(Path.exists, saved))
+    lacks_saved = record is None and number == _record_number(history, None) and not all(map(exists, saved))
     return number if lacks_optimizer or lacks_saved else None
 
 

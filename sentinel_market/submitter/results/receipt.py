@@ -22,6 +22,7 @@ from sentinel_market.submitter.results.early_receipt import EarlyReceipt
 from sentinel_market.submitter.results.statement import Statement
 from sentinel_market.train.output.record import parse_result_file
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.files import is_file
 from sentinel_market.utils.text import format_count
 from sentinel_market.verification.ledger import AuditLedger, AuditTally
 from sentinel_market.verification.proofs import open_proof
@@ -213,7 +214,7 @@ class _ReceiptVersion(BaseModel):
 def read_receipt(folder: Path) -> Receipt | EarlyReceipt | None:
     """Return the receipt of a result, or None if a local run wrote the result. Raises ConfigError, SpecError."""
     path = folder / RECEIPT_FILE
-    if not path.is_file():
+    if not is_file(path):
         return None
     is_early = parse_result_file(path, _ReceiptVersion).spec.version < _OLDEST_VERSION
     receipt = parse_result_file(path, EarlyReceipt) if is_early else parse_result_file(path, Receipt)

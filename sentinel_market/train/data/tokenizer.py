@@ -15,6 +15,7 @@ from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenizer_files import copy_tokenizer, require_contained
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.files import exists, is_file
 from sentinel_market.utils.library_errors import catch_tokenizer_errors
 
 if TYPE_CHECKING:
@@ -32,7 +33,7 @@ def load_tokenizer(folder: Path, chat_template: TemplateSource = "") -> PreTrain
     problem = ConfigError(f"{folder} has no tokenizer that can be read; put the model's tokenizer.json there")
     with tempfile.TemporaryDirectory() as copy:
         copy_tokenizer(folder, Path(copy))
-        if not any((folder / name).is_file() for name in ("tokenizer.json", "vocab.json", "tokenizer.model")):
+        if not any(is_file(folder / name) for name in ("tokenizer.json", "vocab.json", "tokenizer.model")):
             raise problem  # transformers would make an empty tokenizer.
         try:
             with catch_tokenizer_errors():
@@ -73,9 +74,9 @@ def read_chat_template(folder: Path) -> TemplateSource:
     """Return the chat template of a folder that need not have a tokenizer, or "". Raises ConfigError."""
     default = folder / "chat_template.jinja"
     settings = folder / "tokenizer_config.json"
-    if not default.exists():  # Earlier versions of transformers saved it among the settings.
+    if not exists(default):  # Earlier versions of transformers saved it among the settings.
         require_contained(settings, folder)
-        template = read_json(settings, str(folder)).get("chat_template") if settings.exists() else ""
+        template = read_json(settings, str(folder)).get("chat_template") if exists(settings) else ""
         return template if isinstance(template, str) else ""
     templates = {}
     for path in (*sorted(folder.glob("additional_chat_templates/*.jinja")), default):

@@ -15,6 +15,7 @@ from sentinel_market.engine.models.families import FAMILIES
 from sentinel_market.engine.models.folder import MAX_SMALL_FILE_BYTES, read_json, require_file
 from sentinel_market.engine.models.hub import TOKENIZER_FILES
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.files import exists, is_file
 
 SHARED_SETTINGS_FILE: Final = "shared_tokenizer.json"
 """The special tokens and the chat template that a pool's organizer has shared. No class is read from this file."""
@@ -77,7 +78,7 @@ def copy_tokenizer(folder: Path, target: Path) -> None:
                 _copy_file(path, folder, target)
     _require_listed_vocabulary(folder)
 
-    if (folder / SHARED_SETTINGS_FILE).exists() and not (folder / _SETTINGS_FILE).exists():
+    if exists(folder / SHARED_SETTINGS_FILE) and not exists(folder / _SETTINGS_FILE):
         settings = _keep_safe_settings(_read_settings(folder, SHARED_SETTINGS_FILE))
         settings["tokenizer_class"] = _PLAIN_CLASS
         config = {}
@@ -102,7 +103,7 @@ def copy_tokenizer(folder: Path, target: Path) -> None:
 
 def require_contained(path: Path, folder: Path) -> None:
     """Raise ConfigError if a file is too large, or links to a file of this machine that a result would then publish."""
-    if not path.is_file():
+    if not is_file(path):
         return
     allowed = [folder.resolve()]
     if folder.resolve().parent.name == "snapshots":  # The files in the Hub's cache are links to its blobs.
@@ -119,7 +120,7 @@ def _copy_file(path: Path, folder: Path, target: Path) -> None:
     # transformers would ignore a broken link, and read a Git LFS pointer as a chat template.
     if path.name != "tokenizer.model":  # That file is not read if there is a tokenizer.json.
         require_file(path, str(folder))
-    if path.is_file():
+    if is_file(path):
         copy = target / path.relative_to(folder)
         copy.parent.mkdir(exist_ok=True)
         shutil.copyfile(path, copy)
@@ -128,12 +129,12 @@ def _copy_file(path: Path, folder: Path, target: Path) -> None:
 def _read_settings(folder: Path, name: str) -> dict[str, Any]:
     path = folder / name
     require_contained(path, folder)
-    return read_json(path, str(folder)) if path.exists() else {}
+    return read_json(path, str(folder)) if exists(path) else {}
 
 
 def _require_listed_vocabulary(folder: Path) -> None:
     """Raise ConfigError unless the vocabulary is a table of tokens. Some classes would open a string as a path."""
-    if (folder / "tokenizer.json").exists():
+    if exists(folder / "tokenizer.json"):
         model = _read_settings(folder, "tokenizer.json").get("model")
         vocabulary = model.get("vocab") if isinstance(model, dict) else None
     else:

@@ -19,7 +19,7 @@ import numpy as np
 
 from sentinel_market.train.data.splitting import collect_prompts, find_common_prefixes
 from sentinel_market.train.data.tokenization.documents import DocumentGroup
-from sentinel_market.utils.files import cache_folder, write_atomically
+from sentinel_market.utils.files import cache_folder, exists, is_file, write_atomically
 
 _ENTRY_BYTES: Final = 16
 _MAX_IMPORTED_BYTES: Final = 1 << 31
@@ -42,7 +42,7 @@ def save_trained(corpus_digest: str, blocks: Iterable[bytes]) -> None:
 def export_trained(corpus_digests: Iterable[str], folder: Path) -> None:
     """Copy the files of these corpora into a folder, skipping those that the cache lacks."""
     for digest in corpus_digests:
-        if _path(digest).is_file():
+        if is_file(_path(digest)):
             write_atomically(folder / digest, _path(digest).read_bytes())
 
 
@@ -50,7 +50,7 @@ def import_trained(corpus_digests: Iterable[str], folder: Path) -> None:
     """Fill in the files that the cache lacks from an untrusted folder of `export_trained`. Damaged ones are ignored."""
     for digest in corpus_digests:
         copy = folder / digest
-        if _path(digest).exists() or not copy.is_file() or copy.stat().st_size > _MAX_IMPORTED_BYTES:
+        if exists(_path(digest)) or not is_file(copy) or copy.stat().st_size > _MAX_IMPORTED_BYTES:
             continue
         compressed = copy.read_bytes()
         # Hashes hardly compress, so a file that expands further is a decompression bomb.

@@ -33,7 +33,7 @@ from sentinel_market.train.keywords import require_model_name
 from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.output.record import RECORD_FILE, STATE_FOLDER, RunSources, read_record
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.files import expand_path
+from sentinel_market.utils.files import exists, expand_path
 from sentinel_market.utils.text import escape_controls, format_count, shorten
 
 _INSPECTED_ROWS: Final = 20
@@ -360,7 +360,7 @@ def _make_answerable_samples(generator: TextGenerator, groups: list[DocumentGrou
 def _load_trained_rows(name: str) -> TrainedRows:
     """Return the training rows of all stages of a result, as far as this machine knows them. Other models have none."""
     folder = expand_path(name)
-    if not (folder / RECORD_FILE).exists():
+    if not exists(folder / RECORD_FILE):
         return TrainedRows([])
     record = read_record(folder)
     return TrainedRows({*record.source.earlier_data, record.spec.data.digest})
@@ -368,7 +368,7 @@ def _load_trained_rows(name: str) -> TrainedRows:
 
 def _load_generator(name: str, device: str) -> TextGenerator:
     folder = expand_path(name)
-    if (folder / RECORD_FILE).exists() or (folder / STATE_FOLDER).exists():
+    if exists(folder / RECORD_FILE) or exists(folder / STATE_FOLDER):
         return TextGenerator.from_result(folder, device=device)
     # A base model gets an untrained adapter, which changes no output. Its weights then count as frozen, so they stay
     # memory-mapped and quantized.

@@ -39,7 +39,7 @@ from sentinel_market.train.output.weights import (
     trained_shapes,
 )
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.files import expand_path
+from sentinel_market.utils.files import exists, expand_path, is_dir, is_file
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.text import escape_controls
 
@@ -107,9 +107,9 @@ def read_adapter(name: str) -> Adapter:
         HubUnreachableError: The Hub does not answer.
     """
     folder = expand_path(name)
-    if folder.is_dir():
+    if is_dir(folder):
         name = str(folder.resolve())
-    elif folder.is_file():
+    elif is_file(folder):
         raise ConfigError(f"{name} is a file; give --adapter the folder that has {ADAPTER_CONFIG_FILE}")
     elif name.isdecimal():
         raise ConfigError(
@@ -124,13 +124,13 @@ def read_adapter(name: str) -> Adapter:
         name = f"{repository}@{folder.name}"  # A snapshot is named after its commit.
     record = None
     chat_template = read_chat_template(folder)
-    if (folder / RECORD_FILE).exists():
+    if exists(folder / RECORD_FILE):
         record = read_record(folder)
-        if (folder / MERGED_ADAPTER).is_dir() and not (folder / ADAPTER_FILE).exists():
+        if is_dir(folder / MERGED_ADAPTER) and not exists(folder / ADAPTER_FILE):
             folder = folder / MERGED_ADAPTER
-    if not (folder / ADAPTER_CONFIG_FILE).is_file():
+    if not is_file(folder / ADAPTER_CONFIG_FILE):
         raise ConfigError(f"{name} has no {ADAPTER_CONFIG_FILE}; if it is a whole model, name it as the model")
-    if not (folder / ADAPTER_FILE).is_file():
+    if not is_file(folder / ADAPTER_FILE):
         raise ConfigError(f"{name} has no {ADAPTER_FILE}; load it with peft, and save it again with save_pretrained")
 
     config = _parse_config(read_json(folder / ADAPTER_CONFIG_FILE, name), name)

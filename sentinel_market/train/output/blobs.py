@@ -22,6 +22,7 @@ from sentinel_market.train.output.record import RunRecord
 from sentinel_market.train.output.weights import trained_tensors
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.files import exists, is_file
 from sentinel_market.utils.mapped import Blob, read_mapped
 
 BLOBS_FOLDER: Final = "blobs"
@@ -68,7 +69,7 @@ def decode_trained(model: ModelSection, blobs: Sequence[Blob]) -> dict[str, Tens
 def read_blob(folder: Path, digest: str, *, max_bytes: int) -> Blob:
     """Return a blob of a result. Raises ConfigError if it is missing or has another digest."""
     path = folder / BLOBS_FOLDER / digest
-    if not path.is_file():
+    if not is_file(path):
         raise ConfigError(f"{path} is missing; get the folder again")
     if path.stat().st_size <= max_bytes:
         data = read_mapped(path)
@@ -92,7 +93,7 @@ def _choose_blobs(folder: Path, manifest: CheckpointManifest) -> list[str]:
     """Return the digest of each stage's blob, or of its weights if the folder has only those."""
     digests = list(manifest.stages)
     for stage, weights in enumerate(manifest.weights):
-        if (folder / BLOBS_FOLDER / weights).exists() and not (folder / BLOBS_FOLDER / digests[stage]).exists():
+        if exists(folder / BLOBS_FOLDER / weights) and not exists(folder / BLOBS_FOLDER / digests[stage]):
             digests[stage] = weights
     return digests
 

@@ -25,6 +25,7 @@ from sentinel_market.train.output.merge import merge_result, require_outside, re
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.weights import FULL_MODEL_FILES, INDEX_FILE
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.files import is_file
 from sentinel_market.utils.library_errors import PANIC_CLASS, make_tokenizer_error
 from sentinel_market.utils.text import escape_controls
 
@@ -61,7 +62,7 @@ def export_gguf(
     if record.model.boundary_layers:
         raise ConfigError(f"{folder} has narrow boundaries, which llama.cpp cannot run; use it with transformers")
     script = converter or shutil.which(CONVERTER)
-    if script is None or not Path(script).is_file():
+    if script is None or not is_file(Path(script)):
         raise ConfigError(
             f"{converter or CONVERTER} is not found; get the sources of llama.cpp, "
             f"and name their script with --converter llama.cpp/{CONVERTER}"

@@ -55,6 +55,7 @@ from sentinel_market.train.output.record import (
 from sentinel_market.train.output.run_warnings import list_result_warnings
 from sentinel_market.train.output.weights import read_base_type, write_adapter, write_full_model, write_json
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.files import exists, is_dir, is_file
 from sentinel_market.utils.version import __version__
 
 if TYPE_CHECKING:
@@ -81,9 +82,9 @@ def require_empty_folder(folder: Path) -> None:
 def require_writable(folder: Path) -> None:
     """Raise ConfigError unless this folder can be created or written to."""
     try:
-        if folder.is_file():
+        if is_file(folder):
             raise ConfigError(f"{folder} already exists; name a new or empty folder")
-        nearest_existing = next(path for path in (folder, *folder.absolute().parents) if path.exists())
+        nearest_existing = next(path for path in (folder, *folder.absolute().parents) if exists(path))
         tempfile.TemporaryFile(dir=nearest_existing).close()
     except OSError as error:
         raise ConfigError(f"cannot write to {folder} ({error.strerror}); name another folder") from None
@@ -99,12 +100,12 @@ def find_numbering_base(earlier: Path) -> Path:
         earlier = earlier.resolve()
     if earlier.name == BEST_FOLDER or earlier.name.startswith(CHECKPOINT_PREFIX):
         outer = earlier.resolve().parent
-        if (outer / RECORD_FILE).is_file() or (outer / STATE_FOLDER).is_dir():
+        if is_file(outer / RECORD_FILE) or is_dir(outer / STATE_FOLDER):
             earlier = outer
     stem, _, number = earlier.name.rpartition("-")
-    if stem and number.isdecimal() and (earlier.parent / stem / RECORD_FILE).is_file():
+    if stem and number.isdecimal() and is_file(earlier.parent / stem / RECORD_FILE):
         earlier = earlier.parent / stem
-    is_read_only = earlier.parent.exists() and not os.access(earlier.parent, os.W_OK)
+    is_read_only = exists(earlier.parent) and not os.access(earlier.parent, os.W_OK)
     return Path(earlier.name) if is_read_only else earlier
 
 
@@ -112,7 +113,7 @@ def find_unused_folder(preferred: Path) -> Path:
     """Return this path, or if it exists, the first of `NAME-2`, `NAME-3` and so on that does not."""
     folder = preferred
     number = 1
-    while folder.exists():
+    while exists(folder):
         number += 1
         folder = Path(f"{preferred}-{number}")
     return folder
@@ -241,7 +242,7 @@ def _save_tokenizer(folder: Path, tokenizer: PreTrainedTokenizerBase, base_folde
         settings["additional_special_tokens"] = settings.pop("extra_special_tokens")
     # llama.cpp reads a SentencePiece vocabulary only from tokenizer.model. It also needs `added_tokens_decoder`, or it
     # would split a chat's special tokens like ordinary text.
-    if (base_folder / _SENTENCEPIECE_FILE).is_file():
+    if is_file(base_folder / _SENTENCEPIECE_FILE):
         shutil.copyfile(base_folder / _SENTENCEPIECE_FILE, folder / _SENTENCEPIECE_FILE)
         added_tokens = tokenizer.added_tokens_decoder.items()
         settings["added_tokens_decoder"] = {index: token.__getstate__() for index, token in added_tokens}
@@ -259,7 +260,7 @@ def prepare_base(spec: TrainSpec, source: RunSources, *, merge: bool) -> tuple[R
         raise ConfigError("this machine lacks the model's configuration and tokenizer; name a copy with --base FOLDER")
     named = spec.model if spec.model.is_on_hub else replace(spec.model, name=source.model or spec.model.name)
     # A folder can also stand in for a model of the Hub.
-    base = Path(source.model) if source.model and Path(source.model).is_dir() else None
+    base = Path(source.model) if source.model and is_dir(Path(source.model)) else None
     model, base_folder = find_base(named, base)
     if (merge and model.is_lora) or has_frozen_embedding(spec):
         require_base_model(model)
@@ -281,7 +282,7 @@ def find_base(model: ModelSection, base: Path | None = None) -> tuple[ModelSecti
     require_valid_architecture(model)
     way_out = "restore the run's model, or, if the command has that option, name a copy with --base FOLDER"
     named = replace(model, name=str(base), revision="") if base else model
-    if not named.revision and not Path(named.name).is_dir():
+    if not named.revision and not is_dir(Path(named.name)):
         raise ConfigError(f"the model's folder {named.name} is not on this machine; {way_out}")
     local, folder = resolve_model(replace(named, seq_len=max_seq_len(model)))  # Training may have extended the context.
     if model.boundary_layers and not local.boundary_layers and not model.is_pretrained:  # The run has added them.

@@ -15,6 +15,7 @@ from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.verify import has_foreign_code
 from sentinel_market.train.output.weights import ADAPTER_CONFIG_FILE, ADAPTER_FILE, FULL_MODEL_FILES, INDEX_FILE
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.files import is_file
 from sentinel_market.utils.text import escape_controls
 
 _WEIGHT_FILES: Final = (
@@ -43,7 +44,7 @@ def push_model(folder: Path, repository: str, *, public: bool = False) -> str:
     """
     from huggingface_hub import HfApi, errors
 
-    is_export = (folder / GGUF_FILE).is_file() and (folder / MODELFILE).is_file()
+    is_export = is_file(folder / GGUF_FILE) and is_file(folder / MODELFILE)
     if not is_export:
         record = read_record(folder)
         if record.model.is_lora and not record.merged and not record.model.is_on_hub:

@@ -18,6 +18,7 @@ from sentinel_market.engine.config.spec import Digest, ModelSection, StartSectio
 from sentinel_market.train.output.migration import SHAPE_ERRORS, RemovedObjective, migrate_record
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.files import is_dir, is_file
 from sentinel_market.utils.text import escape_controls, format_count
 
 RECORD_FILE: Final = "run.json"
@@ -272,8 +273,8 @@ def read_record(folder: Path) -> RunRecord:
         SpecError: Its spec contradicts itself.
     """
     path = folder / RECORD_FILE
-    if not path.is_file():
-        if (folder / STATE_FOLDER).is_dir():
+    if not is_file(path):
+        if is_dir(folder / STATE_FOLDER):
             raise ConfigError(f"the run in {folder} has no result yet; wait for it, or repeat its command to resume it")
         raise ConfigError(f"{folder} has no {RECORD_FILE}; name a folder that `sentinel tune` wrote")
     content = _read_json(path)
@@ -302,7 +303,7 @@ def list_result_files(folder: Path) -> dict[str, Path]:
         is_in_checkpoint = name.startswith(CHECKPOINT_PREFIX) and "/" in name
         if name == RECORD_FILE or is_in_checkpoint or name.startswith(f"{STATE_FOLDER}/"):
             continue
-        if path.is_symlink() or not path.is_dir():
+        if path.is_symlink() or not is_dir(path):
             files[name] = path
     return files
 

@@ -32,7 +32,7 @@ from sentinel_market.train.output.migration import SHAPE_ERRORS, migrate_state
 from sentinel_market.train.output.record import CHECKPOINT_PREFIX, RECORD_FILE, SAMPLES_FILE, STATE_FOLDER
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, MalformedError, SpecError
-from sentinel_market.utils.files import lock_file, sync_directory, write_atomically
+from sentinel_market.utils.files import exists, is_dir, is_file, lock_file, sync_directory, write_atomically
 from sentinel_market.utils.mapped import Blob
 
 _MAX_STATE_BYTES: Final = 1 << 30
@@ -94,7 +94,7 @@ class RunFolder:
     @property
     def has_state(self) -> bool:
         """Whether a run has begun here, and has not finished."""
-        return self._state_file.exists()
+        return exists(self._state_file)
 
     @property
     def _state_folder(self) -> Path:
@@ -109,7 +109,7 @@ class RunFolder:
         require_writable(self.path)
         if self.read_state() is not None:
             return
-        if (self.path / RECORD_FILE).exists():
+        if exists(self.path / RECORD_FILE):
             raise ConfigError(
                 f"{self.path} already exists, and has the result of a run that has ended; name a new or empty folder"
             )
@@ -121,7 +121,7 @@ class RunFolder:
     def lock(self) -> Iterator[None]:
         """Lock the folder. Raises ConfigError if another process holds the lock, or if the folder is not usable."""
         self.require_usable()
-        is_new = not self.path.exists()
+        is_new = not exists(self.path)
         refusal = ConfigError(f"another process is training in {self.path}; wait for it, or name another folder")
         with lock_file(self._state_folder / "lock", refusal=lambda _: refusal):
             try:
@@ -141,7 +141,7 @@ class RunFolder:
                 raise self._damage_error()
         if not self.has_state:
             return None
-        if not self._state_file.is_file() or self._state_file.stat().st_size > _MAX_STATE_BYTES:
+        if not is_file(self._state_file) or self._state_file.stat().st_size > _MAX_STATE_BYTES:
             raise self._damage_error()
         try:
             content = from_json(self._state_file.read_bytes())
@@ -254,7 +254,7 @@ class RunFolder:
 
 
 def _delete(path: Path) -> None:
-    if path.is_dir() and not path.is_symlink():
+    if is_dir(path) and not path.is_symlink():
         shutil.rmtree(path)
     else:
         path.unlink()

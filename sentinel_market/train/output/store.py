@@ -9,7 +9,7 @@ from pydantic import TypeAdapter, ValidationError
 from sentinel_market.engine.config.spec import TrainSpec
 from sentinel_market.train.output.record import RunSources
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.files import is_file, write_atomically
 
 _SOURCE: Final = TypeAdapter(RunSources)
 
@@ -29,7 +29,7 @@ class RunStore:
     def read(self, digest: str) -> bytes | None:
         """Return a file, or None if it is absent or damaged."""
         path = self.folder / digest
-        if not path.is_file():
+        if not is_file(path):
             return None
         data = path.read_bytes()
         return data if digest_blob(data) == digest else None

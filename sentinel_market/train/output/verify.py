@@ -28,6 +28,7 @@ from sentinel_market.train.output.record import (
     read_record,
 )
 from sentinel_market.utils.errors import MalformedError, UserError
+from sentinel_market.utils.files import exists, is_file
 
 _NOT_IN_CHECKPOINT: Final = re.compile(
     r"README\.md|(loss|reward)\.csv|generation_config\.json|tokenizer(_config)?\.json|tokenizer\.model"
@@ -62,7 +63,7 @@ def find_changes(folder: Path) -> list[str]:
 def has_foreign_code(folder: Path) -> bool:
     """Return whether a folder's modeling file, which `transformers` would run, differs from ours in any byte."""
     path = folder / NARROW_LLAMA_FILE.name
-    return path.is_file() and digest_file(path) != digest_file(NARROW_LLAMA_FILE)
+    return is_file(path) and digest_file(path) != digest_file(NARROW_LLAMA_FILE)
 
 
 def _compare_files(folder: Path, record: RunRecord) -> Iterator[str]:
@@ -71,7 +72,7 @@ def _compare_files(folder: Path, record: RunRecord) -> Iterator[str]:
     present = list_result_files(folder)
     yield from (f"{name} was added" for name in present if name not in record.files and not _BLOB.fullmatch(name))
     for name, digest in record.files.items():
-        if name not in present or not present[name].is_file():
+        if name not in present or not is_file(present[name]):
             yield f"{name} is missing"
         elif digest_file(present[name]) != digest:
             yield f"{name} was changed"
@@ -80,7 +81,7 @@ def _compare_files(folder: Path, record: RunRecord) -> Iterator[str]:
 def _check_tokenizer(folder: Path) -> Iterator[str]:
     """No checkpoint covers the tokenizer, and with `trust_remote_code` it could name code anywhere on the Hub."""
     path = folder / "tokenizer_config.json"
-    if path.exists() and read_json(path, str(folder)).get("auto_map"):
+    if exists(path) and read_json(path, str(folder)).get("auto_map"):
         yield f"{path.name}: auto_map asks for custom code"
 
 
@@ -115,7 +116,7 @@ def _compare_weights(folder: Path, record: RunRecord) -> Iterator[str]:
             checked.add(folder / NARROW_LLAMA_FILE.name)
             if NARROW_LLAMA_FILE.name not in record.files or has_foreign_code(folder):
                 yield f"{NARROW_LLAMA_FILE.name} is not this release's file"
-        if (folder / weights.INDEX_FILE).exists():
+        if exists(folder / weights.INDEX_FILE):
             weight_map = {}
             for path in folder.glob(weights.FULL_MODEL_FILES):
                 for name in weights.read_tensors(folder, path.name):

@@ -33,6 +33,7 @@ from sentinel_market.train.planning.data import prepare_again, rebuild_data
 from sentinel_market.train.planning.plan import PreparedRun
 from sentinel_market.train.planning.prepare import get_inheritable, make_request, prepare_run
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.files import is_dir
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.text import escape_controls
 
@@ -116,7 +117,7 @@ def find_start_folder(folder: Path, *, best: bool) -> Path:
 def require_unchanged_base(model: ModelSection, source: RunSources) -> None:
     """Raise ConfigError if the base model's folder has another configuration, other weights or other tokens by now."""
     base = Path(source.model)
-    if not source.model or not base.is_dir():
+    if not source.model or not is_dir(base):
         return
     find_base(model, base)  # This compares the configuration and the weights.
     if source.vocabulary_digest and source.vocabulary_digest != digest_vocabulary(load_tokenizer(base)):

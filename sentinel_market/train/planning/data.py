@@ -26,7 +26,7 @@ from sentinel_market.train.options import parse_share
 from sentinel_market.train.output.record import RunSources
 from sentinel_market.train.planning.plan import DataShape
 from sentinel_market.utils.errors import ConfigError, DiskError
-from sentinel_market.utils.files import cache_folder
+from sentinel_market.utils.files import cache_folder, exists
 from sentinel_market.utils.text import escape_controls
 
 if TYPE_CHECKING:
@@ -185,7 +185,7 @@ def absolute_name(data: Data) -> str | tuple[str, ...]:
     if is_source_list(data):
         return tuple(str(absolute_name(source)) for source in data)
     name = get_data_name(data)
-    if name and Path(name).exists():
+    if name and exists(Path(name)):
         return str(Path(name).resolve())
     if glob.glob(name, recursive=True):  # noqa: PTH207 (the pattern may be absolute)
         return str(Path(glob.escape(str(Path.cwd())), name))

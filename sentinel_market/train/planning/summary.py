@@ -12,6 +12,7 @@ from sentinel_market.engine.models.layout import has_frozen_embedding
 from sentinel_market.estimates.memory import MemoryPlan
 from sentinel_market.train.output.record import RECORD_FILE, describe_coverage
 from sentinel_market.train.planning.plan import TrainPlan
+from sentinel_market.utils.files import is_file
 from sentinel_market.utils.text import escape_controls, format_count, format_gigabytes
 
 LABEL_COLUMNS: Final = 10
@@ -69,7 +70,7 @@ def _describe_model(plan: TrainPlan) -> list[str]:
         sentences.append("The embedding stays frozen: it is tied to the output, which is in another stage.")
     if plan.adapter is not None:
         sentences.append(f"It starts from the adapter of {plan.adapter.name}.")
-    if not spec.start.steps and Path(plan.source.model, RECORD_FILE).is_file():
+    if not spec.start.steps and is_file(Path(plan.source.model, RECORD_FILE)):
         sentences.append("To keep this result's optimizer state and method, use `sentinel job continue` with --data.")
     return sentences
 

@@ -6,7 +6,7 @@ from typing import Final
 
 from sentinel_market.engine.models.store import store_folder
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.files import exists, write_atomically
 
 _CONFIG: Final = {
     "model_type": "llama",
@@ -22,7 +22,7 @@ _CONFIG: Final = {
 def tiny_model() -> Path:
     """Return the model's folder. The first call writes it: a config.json and a tokenizer, but no weights."""
     folder = store_folder().with_name("tiny-llama")
-    if not (folder / "config.json").exists():
+    if not exists(folder / "config.json"):
         tokenizer = byte_tokenizer()
         tokenizer.save_pretrained(folder)
         write_atomically(folder / "config.json", json.dumps({**_CONFIG, "vocab_size": len(tokenizer)}))

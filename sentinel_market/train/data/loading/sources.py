@@ -28,7 +28,7 @@ from sentinel_market.train.data.loading.files import (
     read_rows,
 )
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.files import expand_path
+from sentinel_market.utils.files import exists, expand_path, is_dir, is_file
 from sentinel_market.utils.library_errors import short_reason
 
 if TYPE_CHECKING:
@@ -162,7 +162,7 @@ def open_sources(data: Data) -> list[DataSource]:
 def require_no_validation_file(source: DataSource) -> None:
     """Raise ConfigError if a source of a mixture is a file such as test.jsonl, which a shell glob may match."""
     path = Path(source.name)
-    if path.is_file() and _split_of_path(Path(path.name)) in ("validation", "test"):
+    if is_file(path) and _split_of_path(Path(path.name)) in ("validation", "test"):
         raise ConfigError(
             f"{path} is named like validation data; pass it with --validation, quote your pattern, or rename it to "
             "train on it"
@@ -183,18 +183,18 @@ def open_source(data: Data, position: str = "") -> DataSource:
         raise ConfigError("the dataset path is empty; pass a file or a folder")
     try:
         path = expand_path(name)
-        if path.is_file():
+        if is_file(path):
             return DataSource(name, [_open_file(path)])
-        if path.is_dir():
+        if is_dir(path):
             return _files_source(name, path, *_walk(path))
         matches = sorted(map(Path, glob.glob(str(path), recursive=True)))  # noqa: PTH207 (the pattern may be absolute)
-        files = [match for match in matches if match.is_file()]
+        files = [match for match in matches if is_file(match)]
         if files:
-            left_out = [f"{match} is not a file" for match in matches if not match.is_file() and "**" not in name]
+            left_out = [f"{match} is not a file" for match in matches if not is_file(match) and "**" not in name]
             common_folder = Path(os.path.commonpath([file.parent for file in files]))
             return _files_source(name, common_folder, files, left_out)
         has_file_suffix = is_table(path) or get_format_suffix(path) in (".txt", ".md")
-        if _HUB_NAME.fullmatch(name) and not has_file_suffix and not path.parent.exists():
+        if _HUB_NAME.fullmatch(name) and not has_file_suffix and not exists(path.parent):
             return _by_split(name, _open_in_memory(name, _load_from_hub(name)), [])
         similar = difflib.get_close_matches(path.name, [file.name for file in path.parent.glob("*")], n=1)
     except OSError as error:
@@ -236,9 +236,9 @@ def _walk(folder: Path) -> tuple[list[Path], list[str]]:
     for entry in sorted(folder.iterdir()):
         if entry.name.startswith("."):
             left_out.append(f"{entry} is hidden")
-        elif entry.is_file():
+        elif is_file(entry):
             files.append(entry)
-        elif entry.is_dir() and not entry.is_symlink():
+        elif is_dir(entry) and not entry.is_symlink():
             inner_files, inner_left_out = _walk(entry)
             files += inner_files
             left_out += inner_left_out
@@ -282,11 +282,11 @@ def _stem(file: Path) -> str:
 
 def _is_cache(file: Path) -> bool:
     """Return whether `Dataset.map` wrote this file. `map` stores its cache beside the original rows."""
-    return file.match("cache-*.arrow") and file.with_name("dataset_info.json").exists()
+    return file.match("cache-*.arrow") and exists(file.with_name("dataset_info.json"))
 
 
 def _is_metadata(file: Path) -> bool:
-    is_saved_state = file.name == "state.json" and file.with_name("dataset_info.json").exists()
+    is_saved_state = file.name == "state.json" and exists(file.with_name("dataset_info.json"))
     return _stem(file) in _METADATA_STEMS or is_saved_state
 
 
