@@ -4,8 +4,11 @@ from typing import Final
 
 __version__ = "0.30.0"
 """The program's version. Every release raises it."""
-PROTOCOL_VERSION: Final = 40
-"""Raise this whenever a signed message, the job file, the merge, the evidence or the coordinator's API changes."""
+PROTOCOL_VERSION: Final = 41
+"""Raise this whenever a signed message, the job file, the merge, the evidence or the coordinator's API changes.
+
+Raise it with the numerics too. A job file names its compute classes, and only its protocol tells that they are gone.
+"""
 NUMERICS_VERSION: Final = 20
 """Raise this whenever a bit of any step can change, or the pin of torch, transformers, peft or tokenizers does.
 
