@@ -31,7 +31,7 @@ export PATH := $(CURDIR)/$(BIN):$(PATH)
 export HARDHAT_DISABLE_TELEMETRY := true
 
 .PHONY: help setup setup-dev contracts demo demo-run real-run bench-programs bench-paper bench-table test test-slow test-all test-contracts test-python test-services wheel
-.PHONY: docs test-wheel test-docs test-kernels hooks reference pictures
+.PHONY: docs test-wheel test-detector test-docs test-kernels hooks reference pictures
 .PHONY: soak-contracts soak-unit soak-integration soak-services soak-e2e coverage-python
 .PHONY: coverage mutants gas slither soak check check-python check-tree check-contracts check-generated fmt abi clean
 
@@ -204,6 +204,13 @@ test-services: setup-dev ## the tests with PostgreSQL, SeaweedFS, Valkey, HAProx
 # The shared fixtures would import torch for nothing, and hide the settings of pip and npm in the user's home.
 test-wheel: setup-dev wheel ## install the wheel in an empty environment, start a network, join it and finish a job; install the detector alone, and run its example
 	@$(BIN)/python -m pytest -rfE --noconftest -m wheel tests/e2e/test_installed.py $(PYTEST_ARGS)
+
+# The detector runs in other people's environments, so it is also tested with the oldest versions that it supports.
+DETECTOR_PYTHON ?= python3.10
+test-detector: ## the detector's tests on Python 3.10 with torch 2.3, in an environment of their own; 2.5 GB to download
+	@"$(DETECTOR_PYTHON)" -m venv build/detector
+	@build/detector/bin/python -m pip install --quiet --disable-pip-version-check 'torch==2.3.*' 'numpy<2' matplotlib pytest pytest-timeout pytest-xdist hypothesis
+	@build/detector/bin/python -m pytest -rfE --confcutdir tests/unit/detector --ignore tests/unit/detector/test_gpu.py tests/unit/detector
 
 test-kernels: setup-dev ## compile the kernels of the portable class for this CPU and for an NVIDIA GPU, and check them
 	@$(BIN)/python -m pytest -rfE -n 2 -m compiler tests/unit/engine tests/unit/train $(PYTEST_ARGS)

@@ -20,6 +20,7 @@ jobs:
           - soak-e2e
           - soak-services
           - test-docs
+          - test-detector
           - test-kernels
           - mutants
           - coverage

@@ -11,7 +11,6 @@ import torch
 
 from sentinel_detector import PAPER_METRICS, Detector, Metric
 from sentinel_detector.metrics import NORM
-from testbed.simulated_cuda import on_gpu
 from tests.unit.detector.support import SHAPE, WARMUP, get_learned, honest, send, warm_up
 
 CREW = ("a", "b", "c", "d", "e")
@@ -279,18 +278,6 @@ def test_every_float_type_is_checked(dtype: torch.dtype) -> None:
     assert send(detector, honest().to(dtype)).status == "passed"
     result = send(detector, (-honest()).to(dtype))
     assert (result.status, result.tensor.dtype) == ("flagged", dtype)
-
-
-@pytest.mark.slow
-@on_gpu()
-def test_tensors_on_a_gpu_are_checked_and_replaced_there() -> None:
-    torch.manual_seed(0)
-    detector = Detector(warmup=WARMUP, max_rows=16, seed=0)
-    for sign in [1] * (WARMUP + 1) + [-1]:
-        tensor = honest().cuda()
-        ids = torch.randint(10, SHAPE[:-1]).cuda()
-        result = send(detector, (sign * tensor).requires_grad_(), stage_input=tensor, token_ids=ids)
-        assert (result.is_flagged, result.tensor.device) == (sign < 0, tensor.device)
 
 
 @pytest.mark.parametrize("tensor", [torch.zeros(SHAPE), torch.arange(64.0).view(2, 32), torch.ones(32)])

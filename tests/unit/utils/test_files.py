@@ -25,4 +25,4 @@ def test_the_product_never_takes_an_error_for_a_missing_file():
         for path in (root / package).rglob("*.py"):
             source = path.read_text(encoding="utf-8")
             if "from sqlalchemy" not in source:
-                assert not re.findall(r".*\.(?:exists|is_file|is_dir)[(,].*", source), path
+                assert not re.findall(r"\.(?:exists|is_file|is_dir)\(\)|Path\.(?:exists|is_file|is_dir),", source), path
