@@ -172,7 +172,8 @@ def make_mixed_request(replicas: int = 16, num_native: int = 5, **options: Any) 
     The others have the remaining speeds of `spread_paces`, and each has a native class of its own.
     """
     paces = [1.0] * num_native + spread_paces(replicas)[num_native:]
-    request = make_scaling_request(replicas, paces, **{"compute_class": None} | options)
+    options.setdefault("compute_class", None)
+    request = make_scaling_request(replicas, paces, **options)
     market = request.market
     native, portable = market.online[0].machine.classes
     online = list(market.online)
@@ -187,7 +188,7 @@ def make_large_request(name: str, machine: Machine | None = None, **options: Any
     machine = machine or SMALLEST_MACHINES[name].model_copy(
         update={"gpu_bytes": _RTX_4090.gpu_bytes, "host_bytes": 10**11}
     )
-    settings = {"compute_class": None} | (LONGEST_DEADLINE if name == "8B" else {})
+    settings: dict[str, Any] = {"compute_class": None} | (LONGEST_DEADLINE if name == "8B" else {})
     replicas = options.pop("replicas", REPLICAS)
     request = make_scaling_request(replicas, name=name, tokens=TOKENS[name], **settings | options)
     members = market_of(machine, num_workers=REPLICAS)

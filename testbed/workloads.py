@@ -45,7 +45,8 @@ def store_weights(model: ModelSection) -> ModelSection:
 
 def make_training_config(*, learning_rate: float, steps: int, **settings: Any) -> TrainingConfig:
     """Return settings with a warm-up over a tenth of the steps, unless they say otherwise."""
-    return TrainingConfig(learning_rate=learning_rate, steps=steps, **({"warmup_steps": steps // 10} | settings))
+    settings.setdefault("warmup_steps", steps // 10)
+    return TrainingConfig(learning_rate=learning_rate, steps=steps, **settings)
 
 
 def tiny_workload(steps: int, *, bits: int = 8, seed: int = 0, num_layers: int = 4) -> Workload:

@@ -143,9 +143,8 @@ class PipelineSteps:
         ) as link:
             outputs = run_loaded(self._model, batch, self._config, link)
             received, sent = link.finish()
-            message = LocalStepMessage(
-                **self._fields | {"cursor": cursor}, previous=self.newest_counted, received=received, sent=sent
-            )
+            fields: dict[str, Any] = self._fields | {"cursor": cursor}
+            message = LocalStepMessage(**fields, previous=self.newest_counted, received=received, sent=sent)
             signed = self._session.publish(message, label=self._plan.run)
             while self._counter.num_steps <= self._step:
                 link.wait()

@@ -45,7 +45,7 @@ def describe_attacks(
 def measure_run(recipe: str, *, steps: int, learning_rate: float, portable: bool) -> None:
     """Train honestly, and print the lowest share of any round, and the shares of the attacks."""
     section = small_llama(dim=32, num_layers=1, num_heads=4, num_kv_heads=4, ffn_dim=256, seq_len=32)
-    settings = {"batch_size": 2, "microbatch_size": 2, "weight_decay": 0.1} | RECIPES[recipe]
+    settings: dict[str, Any] = {"batch_size": 2, "microbatch_size": 2, "weight_decay": 0.1} | RECIPES[recipe]
     spec = make_job_spec(section, replicas=REPLICAS, steps=steps, learning_rate=learning_rate, **settings)
     config = training_config(spec)
     corpus = python_sources().corpus(section.seq_len)

@@ -17,7 +17,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from itertools import pairwise, product
-from typing import Final
+from typing import Any, Final
 from unittest.mock import patch
 
 import torch
@@ -209,7 +209,7 @@ def compare_recipes(arguments: argparse.Namespace) -> Iterator[list[object]]:
     corpus = python_sources(8_000_000).corpus(SEQ_LEN)
     names = ("replicas", "batch_size", "local_steps", "layers", "slowest", "bits")
     shared = {name: getattr(arguments, name) for name in names}
-    card_settings = shared | {
+    card_settings: dict[str, Any] = shared | {
         "replicas": 1,
         "batch_size": arguments.card_batch_size or arguments.replicas * arguments.batch_size,
     }

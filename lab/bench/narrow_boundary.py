@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
 from itertools import chain
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import torch
 from tokenizers import ByteLevelBPETokenizer
@@ -87,7 +87,7 @@ class NarrowBoundary(nn.Module):
 
     def forward(self, hidden: Tensor, ids: Tensor) -> Tensor:
         """Return the next stage's input [B, T, width] for an activation [B, T, width] and its token ids [B, T]."""
-        sent = _Quantize.apply(self.sender(hidden)[..., : self._channels])  # type: ignore[no-untyped-call]
+        sent = _Quantize.apply(self.sender(hidden)[..., : self._channels])
         received: Tensor = self.receiver(sent, ids)
         return received
 
@@ -137,7 +137,7 @@ class Pipeline(nn.Module):
         if self.boundaries:
             received = self.boundaries[index](hidden, ids)
         else:
-            received = _Quantize.apply(hidden)  # type: ignore[no-untyped-call]
+            received = cast(Tensor, _Quantize.apply(hidden))
         return received
 
 

@@ -106,11 +106,10 @@ def parse_role_options(context: CommandContext, role: ListedRole, **flags: Any) 
 
     flags["device"] = flags["device"] or choose_device()
     flags["private_submitters"] = resolve_submitters(context.keystore, flags["private_submitters"])
-    amounts = {}
     for name in ("min_pay", "max_stake"):
         if flags.get(name) is not None:
-            amounts[name] = context.parse_amount(flags[name])
-    return RoleOptions(role=role, **flags | amounts)
+            flags[name] = context.parse_amount(flags[name])
+    return RoleOptions(role=role, **flags)
 
 
 def load_libraries(context: CommandContext) -> None:

@@ -219,8 +219,8 @@ class Approval:
             deposit="uint96",
         )
         message = asdict(self) | {"predecessor": bytes.fromhex(self.predecessor)}
-        pool = message.pop("pool")
-        return hash_typed_data("Sentinel Pool", chain_id, pool, types={"Approval": members}, message=message)
+        del message["pool"]
+        return hash_typed_data("Sentinel Pool", chain_id, self.pool, types={"Approval": members}, message=message)
 
 
 def needs_approval(pool: Pool, terms: Terms) -> bool:

@@ -184,7 +184,8 @@ def read_rounds(connection: Connection, job_id: str, limit: int | None) -> list[
 def decode_event(row: Row[Any]) -> Event:
     """Decode a row of `INDEX_EVENTS`."""
     values = {field.name: getattr(row, field.name) for field in fields(Event)}
-    return Event(**values | {"amount": int(row.amount)})
+    values["amount"] = int(row.amount)
+    return Event(**values)
 
 
 def _encode_entry(entry: Entry) -> dict[str, Any]:

@@ -94,7 +94,7 @@ def attend(
             offsets = None
 
     query, key, value = (x.reshape(batch_size * num_key_heads, -1, width) for x in (query, key, value))
-    output: Tensor = _Attention.apply(query, key, value, offsets, sinks, mask, softcap)  # type: ignore[no-untyped-call]
+    output: Tensor = _Attention.apply(query, key, value, offsets, sinks, mask, softcap)
     output = output.view(batch_size, num_key_heads, num_queries, -1).transpose(1, 2)
     return output.reshape(batch_size, num_queries, num_heads, width)
 

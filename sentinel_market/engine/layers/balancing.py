@@ -76,7 +76,7 @@ class LoadBalancer:
         loss = compute_balancing_loss(logits.index_select(0, rows), chosen.index_select(0, rows))
         share_of_step = len(rows) / self._num_targets
         weighted_loss = loss * (self._coefficient * share_of_step / self._num_routers)
-        return logits, _WithLoss.apply(weights, weighted_loss), chosen  # type: ignore[no-untyped-call]
+        return logits, _WithLoss.apply(weights, weighted_loss), chosen
 
 
 class _WithLoss(torch.autograd.Function):

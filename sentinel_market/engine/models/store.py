@@ -438,7 +438,7 @@ def _is_intact(path: Path, tensor: TensorHeader) -> bool:
     try:
         with path.open("rb") as file:
             header = file.read(_TENSOR_HEADER_BYTES)
-            checksum = hashlib.file_digest(file, blake3).hexdigest()  # type: ignore[arg-type]
+            checksum = hashlib.file_digest(file, blake3).hexdigest()  # type: ignore[type-var]
     except OSError:
         return False
     return header == _tensor_header(tensor, checksum)

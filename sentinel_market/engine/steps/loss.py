@@ -36,7 +36,7 @@ def cross_entropy(logits: Tensor, targets: Tensor) -> Tensor:
         logits: fp32, shape [n, V].
         targets: int64, shape [n, 1].
     """
-    log_odds: Tensor = _LogOdds.apply(logits, targets)  # type: ignore[no-untyped-call]
+    log_odds: Tensor = _LogOdds.apply(logits, targets)
     return functional.softplus(log_odds).squeeze(1)
 
 

@@ -10,6 +10,8 @@ from contextlib import closing
 from dataclasses import replace
 from typing import Final
 
+from eth_utils.address import to_checksum_address
+
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.deployer import deploy_contracts, read_currency, require_suitable_chain
 from sentinel_market.network.chain.plan import TransactionPlan
@@ -168,7 +170,7 @@ class Bootstrapper:
         provider = FallbackProvider(self._rpc)
         chain_id = read_chain_id(provider)
         reader = ChainReader(provider, {})
-        nonce = reader.w3.eth.get_transaction_count(reader.w3.to_checksum_address(operator), "pending")
+        nonce = reader.w3.eth.get_transaction_count(to_checksum_address(operator), "pending")
         if nonce > 0:
             return
         gas = _DEPLOYMENT_GAS + (_ACCOUNT_GAS + _HOT_KEY_GAS) * len(list_own_verifiers(self._options))

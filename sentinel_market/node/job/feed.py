@@ -121,8 +121,9 @@ class Feed:
 
     def find_worker_message[M: Message](self, kind: type[M], worker: Lease) -> Signed[M] | None:
         """Return a worker's first message of this kind, which must not be a `StepMessage`."""
+        key = cast(Hashable, (kind, worker.key, worker.id))
         with self._lock:
-            return cast("Signed[M] | None", self._others.messages.get((kind, worker.key, worker.id)))
+            return cast("Signed[M] | None", self._others.messages.get(key))
 
     def has_signed_twice(self, worker: Lease) -> bool:
         """Return whether a worker has signed conflicting updates for one round, as when the worker runs twice."""

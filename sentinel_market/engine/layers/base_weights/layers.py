@@ -12,7 +12,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from functools import partial
 from types import MethodType
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import torch
 from torch import Tensor, nn
@@ -108,16 +108,15 @@ def _get_rounding(layer: Any, key: object) -> _Rounding | None:
 def _linear(
     inputs: Tensor, weight: Tensor, scales: Tensor | None, bias: Tensor | None, *, rounding: _Rounding | None
 ) -> Tensor:
-    outputs: Tensor
     if rounding is not None:
-        outputs = _ExactLinear.apply(inputs, weight, scales, rounding)  # type: ignore[no-untyped-call]
+        outputs = cast(Tensor, _ExactLinear.apply(inputs, weight, scales, rounding))
         return outputs if bias is None else outputs + bias
     device_type = inputs.device.type
     has_autocast = torch.amp.is_autocast_available(device_type) and torch.is_autocast_enabled(device_type)
     dtype = torch.get_autocast_dtype(device_type) if has_autocast else torch.float32
     if weight.dtype == dtype:
         return functional.linear(inputs, weight, bias)
-    outputs = _DecodingLinear.apply(inputs.to(dtype), weight, scales)  # type: ignore[no-untyped-call]
+    outputs = cast(Tensor, _DecodingLinear.apply(inputs.to(dtype), weight, scales))
     return outputs if bias is None else outputs + bias.to(dtype)
 
 

@@ -144,7 +144,7 @@ class BlockCodec(BoundaryCodec):
         if self.bits == 4:
             # An arithmetic right shift sign-extends each half of a byte.
             integers = np.stack([(packed << 4).view(np.int8) >> 4, integers >> 4], axis=1)
-        blocks = integers.reshape(-1, BLOCK_CHANNELS).astype(np.float32) @ _HADAMARD
+        blocks: NDArray[np.float32] = integers.reshape(-1, BLOCK_CHANNELS).astype(np.float32) @ _HADAMARD
         blocks += np.float32(0)  # The sign of a zero sum may depend on the library.
         blocks *= _from_bf16(scales)[:, None]
         return blocks.reshape(shape[0] * shape[1], -1)[:, : shape[2]]
