@@ -65,7 +65,7 @@ function introduction(market) {
   );
 }
 
-const INSTALL_HELP = "Python 3.11 or newer, on Linux or WSL2. The hash pins the wheel.";
+const INSTALL_HELP = "Python 3.14 or newer, on Linux or WSL2. The hash pins the wheel.";
 const ROLES = {
   earn: { label: "Earn", action: "Join as a worker", help: "It shows the stake at risk, and asks before it bonds." },
   tune: { label: "Train", action: "Submit a job", help: "It quotes a price, and asks before it pays." },
