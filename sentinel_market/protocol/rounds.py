@@ -10,6 +10,7 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import batched
 from typing import Final
 
 from sentinel_market.protocol.job import JobSpec
@@ -287,13 +288,8 @@ def build_roster(
 
 def list_staffed_replicas(spec: JobSpec, roster: Sequence[LeaseId]) -> list[int]:
     """Return the replicas of a roster that have a worker for each stage."""
-    size = spec.parallelism.stages
-    staffed = []
-    for start in range(0, len(roster), size):
-        members = roster[start : start + size]
-        if GAP not in members:
-            staffed.append(start // size)
-    return staffed
+    replicas = batched(roster, spec.parallelism.stages, strict=False)
+    return [replica for replica, members in enumerate(replicas) if GAP not in members]
 
 
 def build_record(

@@ -8,7 +8,7 @@ replays of the closed periods. The secret and the kept updates stay the same, so
 import logging
 import secrets
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from itertools import islice
+from itertools import batched, islice
 
 from sentinel_market.node.job.session import JobSession, find_periods_file
 from sentinel_market.node.job.snapshot import JobSnapshot
@@ -225,8 +225,7 @@ class PeriodStore:
         left_out, struck = self._find_left_out(record)
         struck_digests = {strike_out.update.digest for strike_out in self.strike_outs}
         updates = {}
-        for start in range(0, len(record.work), job.terms.stages):
-            stages = record.work[start : start + job.terms.stages]
+        for stages in batched(record.work, job.terms.stages, strict=False):
             digest = next((work.newest_update for work in stages if work.newest_update != NO_UPDATE), NO_UPDATE)
             stored = find_stored_replica(self._session, digest)
             if stored is None:

@@ -6,6 +6,7 @@ the same bytes are recorded, but not charged.
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from itertools import batched
 from typing import Final
 
 from sqlalchemy import Connection, bindparam, delete, insert, select, update
@@ -55,8 +56,7 @@ class BlobRepository(Repository):
         with self._engine.begin() as connection:
             lock_submitter(connection, job_id)
             freed: Counter[Party] = Counter()
-            for start in range(0, len(digests), _DELETE_BATCH_SIZE):
-                batch = digests[start : start + _DELETE_BATCH_SIZE]
+            for batch in batched(digests, _DELETE_BATCH_SIZE, strict=False):
                 connection.execute(delete(UPLOADS).where(UPLOADS.c.job == job_id, UPLOADS.c.digest.in_(batch)))
                 statement = delete(BLOBS).where(BLOBS.c.job == job_id, BLOBS.c.digest.in_(batch))
                 for row in connection.execute(statement.returning(BLOBS)):

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
+from itertools import batched
 from typing import Final
 
 from sqlalchemy import Connection, delete, func, insert, select, update
@@ -124,8 +125,7 @@ class PartRepository(Repository):
         with self._engine.begin() as connection:
             lock_submitter(connection, upload.job)
             freed = 0
-            for start in range(0, len(names), _DELETE_BATCH_SIZE):
-                batch = names[start : start + _DELETE_BATCH_SIZE]
+            for batch in batched(names, _DELETE_BATCH_SIZE, strict=False):
                 statement = delete(PARTS).filter_by(**upload.columns).where(PARTS.c.name.in_(batch))
                 freed += sum(connection.scalars(statement.returning(PARTS.c.charged_size)))
             if freed:

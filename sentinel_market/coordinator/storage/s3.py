@@ -8,6 +8,7 @@ import io
 import re
 import tempfile
 from collections.abc import Callable, Iterator
+from itertools import batched
 from pathlib import Path
 from typing import Any, BinaryIO, Final, cast
 
@@ -139,8 +140,8 @@ class S3BlobStore(BlobStore):
         """Delete blobs, ignoring missing ones."""
         for digest in digests:
             self._recent.discard((job_id, digest))
-        for start in range(0, len(digests), _DELETE_BATCH_SIZE):
-            locations = [self._locate_blob(job_id, digest) for digest in digests[start : start + _DELETE_BATCH_SIZE]]
+        for part in batched(digests, _DELETE_BATCH_SIZE, strict=False):
+            locations = [self._locate_blob(job_id, digest) for digest in part]
             batch = {"Objects": [{"Key": location["Key"]} for location in locations], "Quiet": True}
             with contextlib.suppress(OSError), _as_os_error():
                 if not self._client.delete_objects(Bucket=self._bucket, Delete=batch).get("Errors"):

@@ -58,10 +58,9 @@ def map_chunks[T](function: Callable[[slice], T], size: int, *, on_host: bool = 
 
 def iter_chunks[T](function: Callable[[slice], T], size: int) -> Iterator[T]:
     """Like `map_chunks` on the host, but yield the results, so that only a few of them are in memory."""
-    chunks = list(split(size, HOST_VECTOR_CHUNK))
+    chunks = split(size, HOST_VECTOR_CHUNK)
     with ThreadPoolExecutor(os.cpu_count(), "chunks") as pool:
-        for window in split(len(chunks), _WINDOW_CHUNKS):
-            yield from pool.map(np.errstate(all="ignore")(function), chunks[window])
+        yield from pool.map(np.errstate(all="ignore")(function), chunks, buffersize=_WINDOW_CHUNKS)
 
 
 def make_vector(function: Callable[[slice], Tensor], size: int) -> Tensor:

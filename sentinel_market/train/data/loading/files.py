@@ -15,6 +15,7 @@ import re
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from compression import zstd
 from contextlib import contextmanager
 from io import BufferedIOBase, BufferedReader
 from pathlib import Path
@@ -25,6 +26,7 @@ from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.library_errors import short_reason
 from sentinel_market.utils.text import decode_text
 
+type _OpenFile = BufferedReader | gzip.GzipFile | zstd.ZstdFile
 Row = dict[str, Any]
 
 CHUNK_BYTES = 1 << 20
@@ -168,21 +170,20 @@ def _without_nulls(value: Any) -> Any:
 
 
 @contextmanager
-def _open(path: Path, on_open: Callable[[BinaryIO], object]) -> Iterator[BufferedReader | gzip.GzipFile]:
+def _open(path: Path, on_open: Callable[[BinaryIO], object]) -> Iterator[_OpenFile]:
     """Open and decompress a file. An error while it is read becomes a ConfigError."""
+    is_zstd = path.suffix.lower() in (".zst", ".zstd")
     try:
         with path.open("rb") as stored:
             on_open(stored)
             file = gzip.GzipFile(fileobj=stored) if stored.peek().startswith(_GZIP_MAGIC) else stored
             if _LFS_POINTER.match(file.peek(256)):
                 raise ConfigError(f"{path} is only a Git LFS pointer; get the data with `git lfs pull`")
-            if path.suffix.lower() in (".zst", ".zstd"):
-                import pyarrow
-
-                file = BufferedReader(pyarrow.CompressedInputStream(file, "zstd"))
-            yield file
-    except gzip.BadGzipFile, EOFError, zlib.error:
-        raise ConfigError(f"{path} is a damaged gzip file; copy or download it again") from None
+            yield zstd.ZstdFile(file) if is_zstd else file
+    except gzip.BadGzipFile, EOFError, zlib.error, zstd.ZstdError:
+        raise ConfigError(
+            f"{path} is a damaged {'zstd' if is_zstd else 'gzip'} file; copy or download it again"
+        ) from None
     except OSError as error:
         raise ConfigError(
             f"{path} cannot be read ({short_reason(error)}); check its permissions, or copy it again"
@@ -332,7 +333,7 @@ def _is_unquoted_tsv(text: str) -> bool:
     return len(tabs) == 1 and tabs != {0} and bool(_MISQUOTED_CELL.search(text))
 
 
-def _arrow_rows(path: Path, file: BufferedReader | gzip.GzipFile) -> Iterator[Row]:
+def _arrow_rows(path: Path, file: _OpenFile) -> Iterator[Row]:
     import pyarrow
     import pyarrow.parquet
 

@@ -219,7 +219,7 @@ def test_zstd_is_read_across_frames_and_a_cut_file_is_refused() -> None:
     first, second = zstd(jsonl(rows[:10])), zstd(jsonl(rows[10:]))
     assert list(read_rows(Path(write("a.jsonl.zst", first + second)))) == rows
     for length in range(1, len(second)):
-        with pytest.raises(ConfigError, match=r"cut\.jsonl\.zst cannot be read"):
+        with pytest.raises(ConfigError, match=r"cut\.jsonl\.zst is a damaged zstd file"):
             list(read_rows(Path(write("cut.jsonl.zst", first + second[:length]))))
 
 
