@@ -16,9 +16,11 @@ TEST_PROCESSES ?= 3
 SLOW := include
 # The preferred version is the newest one for which every library has a wheel.
 PYTHON_VERSION := $(shell cat .python-version)
-PYTHON ?= $(shell command -v python$(PYTHON_VERSION) || command -v python3)
 VENV := .venv
 BIN := $(VENV)/bin
+# Python and Node come from the machine. An activated environment may be outdated, and hide them behind its own.
+export PATH := $(subst $(CURDIR)/$(BIN):,,$(PATH))
+PYTHON ?= $(shell PATH='$(PATH)'; command -v python$(PYTHON_VERSION) || command -v python3)
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 PYTEST := $(BIN)/python -m pytest
 HARDHAT := node node_modules/hardhat/dist/src/cli.js
@@ -27,7 +29,6 @@ SOLIDITY_TESTS := $(shell find contracts/test -name '*.sol' 2>/dev/null)
 ABI := sentinel_market/network/chain/abi
 VENDOR := sentinel_market/coordinator/static/vendor
 
-export PATH := $(CURDIR)/$(BIN):$(PATH)
 export HARDHAT_DISABLE_TELEMETRY := true
 
 .PHONY: help setup setup-dev contracts demo demo-run real-run bench-programs bench-paper bench-table test test-slow test-all test-contracts test-python test-services wheel
@@ -64,7 +65,7 @@ $(VENV)/.runtime: $(VENV)/.made requirements/pip.lock requirements/runtime.lock
 
 # A step of its own, because each package index has its own build of torch, so that it has no hashes.
 $(VENV)/.torch: $(VENV)/.runtime requirements/torch.lock
-	@echo "Installing torch: about 3 GB to download with its CUDA libraries. docs/troubleshooting.md shows how to get a smaller build."
+	@echo "Installing torch: with its CUDA libraries, about 3 GB to download and 6 GB on disk. docs/troubleshooting.md shows how to get a smaller build."
 	@$(PIP) --no-compile -r requirements/torch.lock
 	@touch $@
 

@@ -150,7 +150,7 @@ def up(context: CommandContext, *, share: str | None, detach: bool, service: boo
 
     require_page_libraries()
     folder = NetworkFolder.in_home(context.settings)
-    folder.require_readable()
+    folder.require_supported_release()
     # Keep only the options that the user has typed. The network takes the others from its last start.
     # Testing `if value` would also drop a typed 0, as in `--fee-bps 0`.
     given = {}

@@ -63,7 +63,7 @@ def skip_teardown(code: int) -> None:
     """Let this process end with `code` after its threads and exit handlers, without freeing its objects one by one.
 
     Freeing the objects of torch and transformers takes about a second. After `gc.freeze`, Python would also free only
-    some of them, and Triton would report the others as leaks. The children of `multiprocessing` end in the same way.
+    some of them, and Triton would report the others as leaks.
     """
     atexit.register(_exit, code)
 
@@ -72,7 +72,7 @@ def _exit(code: int) -> NoReturn:
     atexit.unregister(_exit)
     try:
         atexit._run_exitfuncs()  # Python runs the newest handler first, so the older ones are still due.
-        for stream in filter(None, (sys.stdout, sys.stderr)):
+        for stream in filter(None, (sys.stderr, sys.stdout)):
             stream.flush()
     except OSError as error:
         code = _UNWRITTEN_OUTPUT_CODE

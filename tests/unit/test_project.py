@@ -255,10 +255,30 @@ def test_stamps_are_written_last() -> None:
 def make_in_copy(folder, *arguments):
     for name in ("Makefile", ".python-version", "package.json", "package-lock.json", ".npmrc"):
         shutil.copy(ROOT / name, folder)
-    environment = {"PATH": f"{folder}{os.pathsep}{os.environ['PATH']}"}
+    environment = {"PATH": os.pathsep.join([str(folder / ".venv" / "bin"), str(folder), os.defpath])}
     return subprocess.run(
         ["make", *arguments], cwd=folder, env=environment, capture_output=True, text=True, check=False
     )
+
+
+def write_program(path, script):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(f"#!/bin/sh\n{script}\n")
+    path.chmod(0o755)
+
+
+@pytest.mark.slow
+def test_the_programs_of_an_old_environment_do_not_hide_those_of_the_machine(tmp_path):
+    for name in ("python", "python3", "python3.14", "node", "npm"):
+        write_program(tmp_path / ".venv" / "bin" / name, "exit 1")
+    write_program(tmp_path / "python3.14", f'exec {sys.executable} "$@"')
+    write_program(tmp_path / "node", f"echo v{MIN_NODE_VERSION}.0.0")
+    write_program(tmp_path / "npm", "mkdir node_modules")
+
+    done = make_in_copy(tmp_path, "node_modules/.installed", ".venv/.made")
+
+    assert done.returncode == 0, done.stderr
+    assert not (tmp_path / ".venv" / "bin" / "node").exists()
 
 
 def test_the_environment_of_an_earlier_python_is_made_again(tmp_path):
@@ -271,8 +291,7 @@ def test_the_environment_of_an_earlier_python_is_made_again(tmp_path):
 
 
 def test_an_old_node_stops_the_setup_with_one_sentence(tmp_path):
-    (tmp_path / "node").write_text(f"#!/bin/sh\necho v{MIN_NODE_VERSION - 1}.9.0\n")
-    (tmp_path / "node").chmod(0o755)
+    write_program(tmp_path / "node", f"echo v{MIN_NODE_VERSION - 1}.9.0")
     sentence, _ = make_in_copy(tmp_path, "node_modules/.installed").stderr.splitlines()
     assert sentence.startswith(f"Node {MIN_NODE_VERSION} or newer")
     assert f"v{MIN_NODE_VERSION - 1}.9.0" in sentence

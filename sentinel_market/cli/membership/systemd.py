@@ -24,8 +24,7 @@ _INHERITED: Final = re.compile(
 )
 """The environment variables that are copied to the service, with the values that they have at the installation."""
 _INHERITED_BY_NETWORK: Final = re.compile(r"AWS_\w+|PG\w+|(?i:npm_config_\w+)|NODE_EXTRA_CA_CERTS|PATH")
-"""A network's service also gets these. It needs the PATH to find a Node that was installed for this user alone."""
-"""The extra variables that a network's service inherits: its storage credentials and npm's settings."""
+"""The extra variables that a network's service inherits: its storage credentials, and what finds and sets up Node."""
 _EXIT_SECONDS: Final = 180
 """The time for the last uploads and the last transaction of a program that has given up its round."""
 _UNIT: Final = """\

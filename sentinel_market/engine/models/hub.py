@@ -228,6 +228,7 @@ def _request_range(model: ModelSection, file: str, wanted: range, *, anonymous: 
 @contextmanager
 def _hub_errors(model: ModelSection) -> Iterator[None]:
     """Check the model's name, and turn the errors of the hub's client into sentences for the user."""
+    import httpx2
     from huggingface_hub import errors
 
     revision = f" at revision {model.revision}" if model.is_on_hub else ""
@@ -248,7 +249,7 @@ def _hub_errors(model: ModelSection) -> Iterator[None]:
             raise not_found from error
         if status:
             reason = f"it answers with status {status}"
-        elif isinstance(cause, errors.HTTPError):  # type: ignore[attr-defined]
+        elif isinstance(cause, httpx2.TransportError):
             reason = "no connection"
         else:
             reason = short_reason(cause) or type(cause).__name__

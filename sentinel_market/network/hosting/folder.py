@@ -101,7 +101,7 @@ class NetworkFolder:
                 path.unlink()
         self.temporary_file.unlink()
 
-    def require_readable(self) -> None:
+    def require_supported_release(self) -> None:
         """Raise ConfigError if this release cannot read the folder's network. Call it before any file is written."""
         if exists(self.coordinator_file) and not exists(self.temporary_file):
             load_network(self.coordinator_file)

@@ -30,7 +30,7 @@ _RECORD_TYPES: Final = {
     "Work": struct_members(slot="uint16", lease="uint32", steps="uint32", newestUpdate="bytes32"),
     "LeaseId": struct_members(slot="uint16", lease="uint32"),
 }
-"""Those releases named a record by its EIP-712 digest, which a committee of verifiers signed."""
+"""Those releases identified a record by its EIP-712 digest, which a committee of verifiers signed."""
 
 
 class _Domain(BaseModel):

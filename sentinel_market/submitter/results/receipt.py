@@ -29,7 +29,7 @@ from sentinel_market.verification.proofs import open_proof
 from sentinel_market.verification.unaudited import UnauditedSteps
 
 RECEIPT_FILE: Final = "receipt.json"
-_OLDEST_VERSION: Final = 35
+_FIRST_FULL_RECEIPT_VERSION: Final = 35
 """A receipt of an older protocol version is an `EarlyReceipt`."""
 
 
@@ -216,7 +216,7 @@ def read_receipt(folder: Path) -> Receipt | EarlyReceipt | None:
     path = folder / RECEIPT_FILE
     if not is_file(path):
         return None
-    is_early = parse_result_file(path, _ReceiptVersion).spec.version < _OLDEST_VERSION
+    is_early = parse_result_file(path, _ReceiptVersion).spec.version < _FIRST_FULL_RECEIPT_VERSION
     receipt = parse_result_file(path, EarlyReceipt) if is_early else parse_result_file(path, Receipt)
     receipt.spec.checked()
     for earlier in receipt.predecessors:

@@ -66,10 +66,10 @@ def verify_result(folder: Path, chain: ChainClient | None) -> ResultCheck:
     ]
     if isinstance(receipt, EarlyReceipt):
         unchecked = (
-            "NOT CHECKED: the pay, the audits, and that a chain has this job and these records. "
-            "The job ran on the contracts of release 0.29 or 0.28, so only that release can check them."
+            "NOT CHECKED: the verdict, the pay, the audits, and that a chain has this job and these records. "
+            "The receipt claims to be from release 0.28 or 0.29, whose contracts only that release can read."
         )
-        return ResultCheck(sentences=(*sentences, unchecked))
+        return ResultCheck(sentences=(*sentences, *_describe_unknown_steps(receipt), unchecked, *run.warnings))
     sentences += [*_describe_statement(receipt), *_describe_predecessors(receipt)]
     current = None
     earlier_statements = []
@@ -200,10 +200,14 @@ def _describe_predecessors(receipt: Receipt) -> list[str]:
         # A forger can cut off a job's records, so the model may have more of its steps.
         sentences.append(f"The receipt covers {format_count(earlier.steps, 'step')} of job {earlier.job_number}.")
         sentences += _describe_statement(earlier)
+    return sentences + _describe_unknown_steps(receipt)
+
+
+def _describe_unknown_steps(receipt: Receipt | EarlyReceipt) -> list[str]:
     num_unknown = receipt.spec.start.steps - sum(earlier.steps for earlier in receipt.predecessors)
-    if num_unknown:
-        sentences.append(f"NOT CHECKED: the first {format_count(num_unknown, 'step')}, which this receipt leaves out.")
-    return sentences
+    if not num_unknown:
+        return []
+    return [f"NOT CHECKED: the first {format_count(num_unknown, 'step')}, which this receipt leaves out."]
 
 
 def _read_statement(chain: ChainClient, job_id: str) -> Statement:

@@ -18,7 +18,9 @@ _POINT_FIELDS: Final = ("accuracy", "reward", "chosen_reward", "rejected_reward"
 def migrate_spec(spec: Any) -> str | None:
     """Migrate a `TrainSpec`, and return its objective if that was DPO or GRPO."""
     _drop([spec["data"]], ["reward_digest"])
-    if has_even_cut(spec["model"]["method"], spec["parallelism"]["stages"], spec["training"].get("local_steps", 0)):
+    if is_early_pipeline(
+        spec["model"]["method"], spec["parallelism"]["stages"], spec["training"].get("local_steps", 0)
+    ):
         spec["model"]["even_cut"] = True
     return _migrate_training(spec["training"])
 
@@ -35,7 +37,8 @@ def migrate_record(record: Any) -> None:
 def migrate_state(state: Any) -> str | None:
     """Migrate a `RunState`, and return its objective if that was DPO or GRPO. Release 0.28 saved no state."""
     command = state["command"]
-    _drop([command.get("another configuration of the model", {})], ["even_cut"])  # Only release 0.30 has it here.
+    # `describe_command` leaves out the cut into stages, which release 0.30 stored with the model's configuration.
+    _drop([command.get("another configuration of the model", {})], ["even_cut"])
     if isinstance(command.get("other data"), list):  # Its second digest was that of GRPO's reference answers.
         command["other data"] = command["other data"][0]
     _drop([state], ["sampled_step"])
@@ -43,7 +46,7 @@ def migrate_state(state: Any) -> str | None:
     return _migrate_training(state["training"])
 
 
-def has_even_cut(method: str, stages: int, local_steps: int) -> bool:
+def is_early_pipeline(method: str, stages: int, local_steps: int) -> bool:
     """Return whether a run is a fully trained pipeline of release 0.28 or 0.29, which must keep its cut into stages.
 
     The planner now gives every pipeline local steps, also in a local run. So a pipeline without them is old.

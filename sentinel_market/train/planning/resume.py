@@ -12,7 +12,7 @@ from sentinel_market.engine.config.spec import TrainingSection, TrainSpec
 from sentinel_market.engine.models.base_model import identify_weights
 from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.output.folder import find_unused_folder
-from sentinel_market.train.output.migration import has_even_cut
+from sentinel_market.train.output.migration import is_early_pipeline
 from sentinel_market.train.output.state import RunFolder, RunState
 from sentinel_market.train.output.weights import flatten_tensors
 from sentinel_market.train.planning.local import LocalPlan, local_devices, plan_locally
@@ -45,7 +45,7 @@ def plan_or_resume(run: PreparedRun, out: str | Path | None) -> LocalPlan:
         return replace(plan_locally(run), folder=folder.path)
 
     request = run.request
-    if has_even_cut(request.model.method, request.options.stages or 1, state.training.local_steps):
+    if is_early_pipeline(request.model.method, request.options.stages or 1, state.training.local_steps):
         run = replace(run, request=replace(request, model=replace(request.model, even_cut=True)))
     plan = plan_locally(run, resumed_training(state, run), max_threads=state.compute_class.threads)
     warnings = list(plan.warnings)

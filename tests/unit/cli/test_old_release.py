@@ -12,7 +12,7 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.submitter import Client, JobHandle
 from sentinel_market.submitter.posting.store import JobStore
 from sentinel_market.submitter.results.receipt import read_receipt
-from sentinel_market.submitter.results.verify import differences_from_receipt
+from sentinel_market.submitter.results.verify import differences_from_receipt, verify_result
 from sentinel_market.train.output.record import read_record
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import UserError
@@ -53,8 +53,16 @@ def test_a_receipt_is_checked_against_its_files_but_not_against_a_chain(files: P
     check = CommandLine(home).json("model", "verify", files / "result")
 
     assert "The weights are those of record 4 of job 1, after 8 steps." in check["sentences"]
-    assert check["sentences"][-1].startswith("NOT CHECKED: the pay, the audits, and that a chain has this job")
+    assert check["sentences"][-1].startswith(
+        "NOT CHECKED: the verdict, the pay, the audits, and that a chain has this job"
+    )
     assert not CommandLine(home).json("model", "verify", files / "result", "--chain", code=6)["confirmed_by_chain"]
+
+
+def test_the_check_repeats_the_warnings_of_an_early_result(files: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    record = read_record(files / "result").model_copy(update={"warnings": ("A false update was merged.",)})
+    monkeypatch.setattr("sentinel_market.submitter.results.verify.read_record", lambda _: record)
+    assert "A false update was merged." in verify_result(files / "result", None).sentences
 
 
 @pytest.mark.parametrize(

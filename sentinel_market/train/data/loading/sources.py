@@ -96,12 +96,12 @@ def is_source_list(data: Data) -> TypeGuard[Sequence[Data]]:
     if not isinstance(data, list | tuple):
         return False
     for item in data:
-        if isinstance(item, str | os.PathLike | DataSource) or _is_of_datasets(item) or _is_arrow_table(item):
+        if isinstance(item, str | os.PathLike | DataSource) or _is_hf_dataset(item) or _is_arrow_table(item):
             return True
     return False
 
 
-def _is_of_datasets(data: object) -> bool:
+def _is_hf_dataset(data: object) -> bool:
     """Return whether this is a dataset of the `datasets` library, or its dict of splits, without the slow import."""
     library = sys.modules.get("datasets")
     if library is None:
@@ -112,7 +112,7 @@ def _is_of_datasets(data: object) -> bool:
 
 def _is_arrow_table(data: object) -> TypeGuard[ArrowTable]:
     """A `Dataset` has Arrow's interface too, but reading it that way would skip its transform and its class names."""
-    return hasattr(data, "__arrow_c_stream__") and not _is_of_datasets(data)
+    return hasattr(data, "__arrow_c_stream__") and not _is_hf_dataset(data)
 
 
 def get_data_name(data: Data) -> str:

@@ -171,6 +171,7 @@ def test_weights_that_the_user_has_downloaded_serve_only_named_submitters(hub, m
     [
         (httpx2.ConnectError("refused"), "no connection"),
         (OverflowError("timeout doesn't fit into C timeval"), "timeout doesn't fit into C timeval"),
+        (httpx2.TooManyRedirects("too many redirects"), "too many redirects"),
         (None, "it answers with status 500"),
     ],
 )
