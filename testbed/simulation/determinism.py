@@ -18,6 +18,7 @@ from sentinel_market.protocol import laggards
 from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.verification.judge import Ruling, judge_evidence
 from testbed.scripted_job import open_local_stages
+from testbed.small_job import COMPUTE_CLASS
 from testbed.toy_model import ToyModel
 
 
@@ -62,6 +63,8 @@ def deterministic(seed: int) -> Iterator[list[Callable[[], None]]]:
         "verifier.rounds.shards.ThreadPoolExecutor": InlineExecutor,
         "verifier.checkpoints.manager.threading": SimpleNamespace(Thread=make_upload_thread, Event=threading.Event),
         "verifier.court.judging.judge_folder": _judge_in_this_process,
+        # Draws depend on the job file's digest, and this machine's class would differ with each CPU and each torch.
+        "testbed.models.cpu_class": lambda: COMPUTE_CLASS,
         "testbed.scripted_job._build_model": cache(ToyModel),
         # The rest only saves time. All parties share the results of some pure functions.
         "sentinel_market.protocol.market.RoundRecord.digest": cache(RoundRecord.digest),

@@ -182,6 +182,8 @@ def test_a_refused_job_shows_the_reason_and_returns_the_whole_budget_at_once(
     sam: Submitter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     quote = sam.quote()
+    with sam.market.connect(sam.verifier) as client:  # The program would otherwise wait until this listing expires.
+        client.delete_listing("verifier")
     sam.market.start_verifier(sam.verifier, policy=JobPolicy(machine=listing(1).machine))  # It has another class.
     monkeypatch.setattr(Client, "quote", lambda *_, **__: quote)
     output = " ".join(sentinel(*TUNE, code=2).split())
