@@ -26,7 +26,7 @@ from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId, RoundRecord
 from sentinel_market.protocol.messages import (
     EmaHistory,
     GenerationMessage,
-    M,
+    Message,
     Reason,
     ReportMessage,
     RoundMessage,
@@ -340,7 +340,7 @@ def test_a_job_opens_on_its_workers_with_their_states_strikes_and_metrics(
     accused, admitted = LeaseId(9, 1), set(list(holders)[:-1])
     strikes = {(5, accused): 3, (6, LeaseId(13, 1)): 1}  # By the round and the worker.
 
-    def post(party: Party, message: M) -> Signed[M]:
+    def post[M: Message](party: Party, message: M) -> Signed[M]:
         signed = sign_message(party.key, message)
         market.client.post_message(job_id, signed.envelope)
         return signed
