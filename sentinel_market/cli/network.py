@@ -204,7 +204,8 @@ def _print_ready(context: CommandContext, pid: int) -> None:
     line = f"'{join_line}'" if "[" in join_line else join_line  # Some shells take brackets for a pattern.
     text = (
         f"{READY_TEXT}. Its page is {url}/\n\n"
-        f"Members install the program in a virtual environment, and then choose a role:\n  {install_line}\n\n"
+        "Members install the program in a virtual environment of Python 3.14, and then choose a role:\n"
+        f"  {install_line}\n\n"
         f"  To earn as a worker:  sentinel join {line}\n"
         f"  To be a verifier:     sentinel join {line} --as verifier\n"
         f"  To train a model:     sentinel tune MODEL DATA --network {line}\n\n"

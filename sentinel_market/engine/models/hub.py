@@ -249,8 +249,10 @@ def _hub_errors(model: ModelSection) -> Iterator[None]:
             raise not_found from error
         if status:
             reason = f"it answers with status {status}"
-        elif isinstance(cause, httpx2.TransportError):
+        elif isinstance(cause, httpx2.NetworkError | httpx2.TimeoutException):
             reason = "no connection"
+        elif isinstance(cause, httpx2.LocalProtocolError):  # Its text would repeat the header that has the token.
+            reason = "a header is invalid, such as that of HF_TOKEN"
         else:
             reason = short_reason(cause) or type(cause).__name__
         raise HubUnreachableError(

@@ -379,15 +379,20 @@ def _require_replaceable(settings: Settings) -> None:
 
 
 def _require_compatible_jobs(folder: NetworkFolder, network: Network) -> None:
-    """Raise ConfigError if this start would change the protocol or the numerics under running jobs or held pay."""
+    """Raise ConfigError if this start would change the protocol or the numerics under jobs, pools or held pay."""
     file = folder.compatibility_file
     if exists(file) and file.read_text(encoding="utf-8") == COMPATIBILITY_TAG:
         return
     with closing(ChainClient.connect(network)) as chain:
         running = sorted(job.number for job in chain.market.iter_jobs() if not job.is_settled)
-    if running:
+        pools = chain.pools.list_newest_pools(chain.pools.pool_count())
+    open_pools = sorted(pool.number for pool in pools if pool.state in ("funding", "full", "interrupted"))
+    stopped = [
+        f"the {kind} {numbers}" for kind, numbers in (("running jobs", running), ("pools", open_pools)) if numbers
+    ]
+    if stopped:
         raise ConfigError(
-            f"version {VERSION_TEXT} would stop the running jobs {running}, because it changes the protocol or the "
+            f"version {VERSION_TEXT} would stop {' and '.join(stopped)}, because it changes the protocol or the "
             "numerics; run the earlier version until they have ended and their pay is settled, or add --interrupt-jobs"
         )
 

@@ -85,6 +85,7 @@ def ensure_tools() -> Path:
         digest.update((_PROJECT / name).read_bytes())
     folder = cache_folder().absolute() / "chain-tools" / f"{sysconfig.get_platform()}-{digest.hexdigest()[:16]}"
     if not exists(folder / "node_modules"):
+        find_node()  # Under an old Node, npm would silently leave out Hardhat's native part.
         log.info("Downloading Hardhat and Anvil to %s. This happens only once ...", folder)
         with lock_file(folder.parent / "download.lock"):
             if not exists(folder / "node_modules"):
@@ -94,7 +95,6 @@ def ensure_tools() -> Path:
 
 def _download(folder: Path) -> None:
     """Install the tools in a temporary folder, and rename that when it is complete. The caller holds the lock."""
-    find_node()  # Under an old Node, npm would silently leave out Hardhat's native part.
     npm = _find_program("npm")
     for leftover in (folder, *folder.parent.glob("partial-*")):
         shutil.rmtree(leftover, ignore_errors=True)

@@ -97,7 +97,10 @@ class PoolReview:
                 f"pool {pool.number} {reason}, so nothing was pledged; `sentinel job list --pools` shows the others"
             )
         if self.spec.version != PROTOCOL_VERSION:
-            raise ConfigError(f"pool {pool.number} is for protocol {self.spec.version}, and can no longer be trained")
+            raise ConfigError(
+                f"pool {pool.number} is for protocol {self.spec.version}, and can no longer be trained; "
+                f"`sentinel job refund {pool.number}` returns your pledge"
+            )
         if pool_needs_judges(self.spec) and not self.can_slash:
             raise ConfigError(
                 f"the verifier would refuse the job of pool {pool.number}, because this network does not slash in "

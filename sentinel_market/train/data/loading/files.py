@@ -39,6 +39,8 @@ _ROWS_PER_BROKEN_LINE = 1000
 _EARLY_BROKEN_LINES = 100
 """This many more broken lines are allowed until a source ends, because its size is unknown until then."""
 _NOT_TEXT = "has invalid UTF-8 or NUL bytes; save the file as UTF-8"
+_ZSTD_OPTIONS: dict[int, int] = {zstd.DecompressionParameter.window_log_max: 31}
+"""Large corpora are often written with `zstd --long=31`, whose window the default limit refuses."""
 COMPRESSION_SUFFIX = re.compile(r"\.(gz|zstd?)$")
 _GZIP_MAGIC = b"\x1f\x8b"
 _DOCUMENT_MAGIC = (b"%PDF-", b"{\\rtf")  # These formats can be valid UTF-8.
@@ -179,7 +181,8 @@ def _open(path: Path, on_open: Callable[[BinaryIO], object]) -> Iterator[_OpenFi
             file = gzip.GzipFile(fileobj=stored) if stored.peek().startswith(_GZIP_MAGIC) else stored
             if _LFS_POINTER.match(file.peek(256)):
                 raise ConfigError(f"{path} is only a Git LFS pointer; get the data with `git lfs pull`")
-            yield zstd.ZstdFile(file) if is_zstd else file
+            # An empty shard has no frame, and is read like any other empty file.
+            yield zstd.ZstdFile(file, options=_ZSTD_OPTIONS) if is_zstd and file.peek(1) else file
     except gzip.BadGzipFile, EOFError, zlib.error, zstd.ZstdError:
         raise ConfigError(
             f"{path} is a damaged {'zstd' if is_zstd else 'gzip'} file; copy or download it again"

@@ -402,7 +402,7 @@ def _dataset_rows(name: str, dataset: datasets.Dataset | datasets.IterableDatase
 
     try:
         # Keep a user's `set_transform`, but undo formats such as "torch".
-        if isinstance(dataset, datasets.Dataset) and dataset.format["type"] != "custom":
+        if isinstance(dataset, datasets.IterableDataset) or dataset.format["type"] != "custom":
             dataset = dataset.with_format(None)
         features = dataset.features or {}  # A stream may not know them.
         class_names = {column: kind.names for column, kind in features.items() if isinstance(kind, datasets.ClassLabel)}

@@ -172,6 +172,11 @@ def test_weights_that_the_user_has_downloaded_serve_only_named_submitters(hub, m
         (httpx2.ConnectError("refused"), "no connection"),
         (OverflowError("timeout doesn't fit into C timeval"), "timeout doesn't fit into C timeval"),
         (httpx2.TooManyRedirects("too many redirects"), "too many redirects"),
+        (httpx2.UnsupportedProtocol("the URL lacks a scheme"), "the URL lacks a scheme"),
+        (
+            httpx2.LocalProtocolError("Illegal header value b'Bearer secret'"),
+            "a header is invalid, such as .* HF_TOKEN",
+        ),
         (None, "it answers with status 500"),
     ],
 )

@@ -5,6 +5,7 @@ import gzip
 import json
 from collections import Counter
 from collections.abc import Iterator
+from compression.zstd import CompressionParameter, ZstdCompressor
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
@@ -212,6 +213,16 @@ def test_a_hub_name_is_streamed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path)
     assert run("ann/web", tokens=640).report.tokens == 640
     with pytest.raises(ConfigError, match="ann/web cannot be read"):
         run("ann/web")
+
+
+def test_zstd_may_have_a_long_window_and_a_shard_may_be_empty():
+    rows = make_rows("a", 20)
+    compressor = ZstdCompressor(options={CompressionParameter.window_log: 31})
+    content = compressor.compress(jsonl(rows).encode()) + compressor.flush()
+    assert list(read_rows(Path(write("long.jsonl.zst", content)))) == rows
+    write("shards/a.jsonl.zst", content)
+    write("shards/b.jsonl.zst", b"")
+    assert run("shards").corpus.digest == run("long.jsonl.zst").corpus.digest
 
 
 def test_zstd_is_read_across_frames_and_a_cut_file_is_refused() -> None:

@@ -245,6 +245,12 @@ def test_a_data_set_in_a_mixture_keeps_its_class_names(is_stream):
     assert words_by_split(run(mixture))[0] == {"yes", "other"}
 
 
+@pytest.mark.parametrize("kind", ["pandas", "arrow", "torch"])
+def test_the_format_of_a_stream_changes_no_row(kind):
+    stream = datasets.Dataset.from_list(rows_about("a")).to_iterable_dataset()
+    assert run(stream.with_format(kind)).corpus.digest == run(stream).corpus.digest
+
+
 def test_arrays_in_a_list_are_read() -> None:
     rows = [{"input_ids": np.array([70, 71, number]), "labels": np.array([-100, -100, number])} for number in (72, 73)]
     assert run(rows).report.trained_tokens == 1
