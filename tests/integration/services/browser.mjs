@@ -138,6 +138,8 @@ const actions = {
 
   /** Check the present view on each screen and in each color scheme, and save screenshots. */
   async checkLayout(name, numCharts = 0) {
+    // A chart's data comes from the event index, which can lag behind the texts that the test has waited for.
+    if (numCharts) await page.locator("canvas").nth(numCharts - 1).waitFor({ state: "attached" });
     for (const [screen, size] of Object.entries(SCREENS).reverse()) {
       for (const colorScheme of ["light", "dark"]) {
         const label = `${name}-${screen}-${colorScheme}`;
