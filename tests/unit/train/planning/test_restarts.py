@@ -180,7 +180,8 @@ def test_a_dry_run_estimates_each_form(form: str, monkeypatch: pytest.MonkeyPatc
     for start in range(0, 3000, 50):
         write(f"folder/part-{start}.jsonl", jsonl(rows[start : start + 50]))
     stream = dataset.to_iterable_dataset()
-    stream.info.splits, stream._split = {"train": datasets.SplitInfo("train", num_examples=3000)}, "train"
+    stream.info.splits = datasets.SplitDict({"train": datasets.SplitInfo("train", num_examples=3000)})
+    stream._split = "train"
     data = {
         "folder": "folder",
         "csv": write("a.csv", f"text\n{texts}"),
