@@ -66,10 +66,11 @@ def _prepared_process() -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_cmdline_main() -> Generator[None, int, int]:
+def pytest_cmdline_main(config: pytest.Config) -> Generator[None, int, int]:
     """End as the commands do, because this process freezes its objects too."""
     code = yield
-    if "pytest" in Path(sys.argv[0]).parts[-2:]:  # A script that calls `pytest.main` has its own exit code.
+    # A script that calls `pytest.main` has its own exit code.
+    if hasattr(config, "workerinput") or "pytest" in Path(sys.argv[0]).parts[-2:]:
         skip_teardown(code)
     return code
 
