@@ -335,6 +335,7 @@ class RoundMessage(_JobMessage):
         findings: The refused step of each dropped worker that has one, up to `MAX_FINDINGS` of them.
         failure: The reason why the job cannot go on, if the record ends it early.
         checks: The strikes and the metrics of each worker of the round, paid or not.
+        lost_flags: The flags that the verifier's full queue has dropped without a replay, in the whole job so far.
     """
 
     kind: Literal["round"] = "round"
@@ -348,6 +349,7 @@ class RoundMessage(_JobMessage):
     ] = ()
     failure: Annotated[Reason | None, _OMIT_NONE] = None
     checks: Annotated[tuple[WorkerCheck, ...], Field(max_length=MAX_SLOTS, fail_fast=True)] = ()
+    lost_flags: Annotated[Uint32, Field(exclude_if=operator.not_)] = 0
 
     @property
     def blobs(self) -> tuple[str, ...]:
