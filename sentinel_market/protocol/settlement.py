@@ -16,6 +16,8 @@ PERIODS_PER_SLOT: Final = 5
 """The default `num_audits`. A pay period is then due when it has a fifth of the steps of one slot."""
 MAX_PERIOD_SECONDS: Final = 3 * 86_400
 """A pay period is also due at this age."""
+MAX_PROVEN_SECONDS: Final = 3600
+"""With `--audit all`, pay whose updates have passed their replays is settled at this age at the latest."""
 OPEN_PERIODS_PER_SLOT: Final = 4
 """With this many open pay periods for each slot, the verifier turns new accounts away."""
 
