@@ -31,7 +31,7 @@ from sentinel_market.network.identity import require_submitter
 from sentinel_market.network.stalls import BlockClock
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
-from sentinel_market.protocol.verdict import Verdict, describe_false_updates, judge_job, judge_run
+from sentinel_market.protocol.verdict import Verdict, compute_verdict, describe_false_updates
 from sentinel_market.protocol.waits import find_progress_time, is_stalled
 from sentinel_market.submitter.following.books import describe_pool, describe_refund, read_books
 from sentinel_market.submitter.following.doubts import (
@@ -299,13 +299,13 @@ def _name_submitter(context: CommandContext, job: Job) -> str:
 
 def _read_state(context: CommandContext, job: Job) -> str:
     """Return "stalled", the verdict if it is open, tainted or bad, or else the job's state on the chain."""
-    verdict = judge_job(job)
-    if verdict.distrusts_model or verdict.state in ("settling", "tainted"):
+    spec, _ = _read_spec(context, job)
+    verdict = compute_verdict(job, spec)
+    if verdict.distrusts_model or verdict.state in ("settling", "tainted", "untrained"):
         return verdict.state
     if job.is_closed or not job.claimed:
         return get_job_state(job)
     recorded_at = find_progress_time(context.reader.market.list_record_times(job))
-    spec, _ = _read_spec(context, job)
     halt = BlockClock(context.network).measure_halt(job.time)
     stalled = is_stalled(job, spec, recorded_at=recorded_at, halt=halt, contact_seconds=context.network.contact_seconds)
     return "stalled" if stalled else get_job_state(job)
@@ -337,7 +337,7 @@ def _read_outcome(context: CommandContext, job: Job, spec: JobSpec | None) -> _O
         for other in (*tainted, job)
         if other.payroll.false_updates
     ]
-    verdict = judge_run(judge_job(job), sum(earlier.payroll.false_updates for earlier in tainted))
+    verdict = compute_verdict(job, spec, inherited=sum(earlier.payroll.false_updates for earlier in tainted))
     return _Outcome(verdict=verdict, doubts=doubts)
 
 
@@ -355,7 +355,7 @@ def _read_outcome_from_page(context: CommandContext, job: Job, spec: JobSpec) ->
         job.number, spec, job.payroll, records, left_out_steps=page.left_out_steps, trusted_record=trusted_record
     )
     return _Outcome(
-        verdict=judge_run(judge_job(job), sum(earlier.payroll.false_updates for earlier in tainted)),
+        verdict=compute_verdict(job, spec, inherited=sum(earlier.payroll.false_updates for earlier in tainted)),
         doubts=[*doubts, *map(describe_tainted_predecessor, tainted)],
         best_steps=page.best_steps,
     )

@@ -1,27 +1,33 @@
-"""Whether a job is a success. The submitter's commands, its result and the job's page all ask `judge_job`."""
+"""Whether a job is a success. The submitter's commands, its result and the job's page all ask this module."""
 
 from dataclasses import dataclass
-from typing import Literal
+from typing import Final, Literal
 
 from pydantic import ConfigDict
 
 from sentinel_market.protocol.causes import SENTENCES, Cause
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Uint32
 from sentinel_market.protocol.messages import PrintableText
 from sentinel_market.protocol.settlement import Payroll
 from sentinel_market.utils.blobs import JsonModel
 from sentinel_market.utils.text import format_count
 
-VerdictState = Literal["running", "settling", "success", "tainted", "damaged", "unfinished", "unreleased"]
-"""A job's state. The last three are failures.
+TRAINING_VERDICT_VERSION: Final = 42
+"""From this protocol version on, the verifier supplies missing updates, and says if a model is untrained."""
+VerdictState = Literal["running", "settling", "success", "tainted", "untrained", "damaged", "unfinished", "unreleased"]
+"""A job's state. The last four are failures.
 
 - running: It still takes records.
 - settling: All its steps are recorded, and some pay is still held.
 - success: It is settled and undamaged, and the pay of over half of its steps was released.
-- tainted: It would be a success, but a worker has failed a replay, and steps of its failed pay are in the model.
+- tainted: It would be a success, but a worker has failed a replay, and the model has unchecked updates of it.
+- untrained: All its steps are recorded, but the verifier has merged under four fifths of those of some stage.
 - damaged: A settlement says that true steps no longer train its model.
 - unfinished: It has ended before its last step.
 - unreleased: It is settled, and the pay of at most half of its recorded steps was released.
+
+If the verifier supplies missing updates, their burnt pay counts as released, because the model has those steps.
 """
 
 
@@ -35,7 +41,7 @@ class Verdict:
     @property
     def has_failed(self) -> bool:
         """Whether the job is known to have failed. A tainted job has not."""
-        return self.state in {"damaged", "unfinished", "unreleased"}
+        return self.state in {"untrained", "damaged", "unfinished", "unreleased"}
 
     @property
     def distrusts_model(self) -> bool:
@@ -59,21 +65,48 @@ class ShownVerdict(JsonModel):
     left_out_steps: Uint32 = 0
 
 
-def judge_job(job: Job) -> Verdict:
-    """Return the verdict on a job, from the chain alone. A success counts only from the last settlement."""
-    return judge_payroll(
+def supplies_updates(spec: JobSpec) -> bool:
+    """Return whether the job's verifier merges its own update for a stage that is recorded with `NO_UPDATE`."""
+    return spec.audits_every_step and spec.version >= TRAINING_VERDICT_VERSION
+
+
+def compute_verdict(job: Job, spec: JobSpec | None, *, inherited: int = 0) -> Verdict:
+    """Return the verdict on a job. A success counts only from the last settlement.
+
+    Args:
+        spec: The job file, or None if it is lost. The chain knows neither the audit mode nor the job's start.
+        inherited: The false updates that the model has from the earlier jobs of its pool.
+    """
+    return derive_verdict(
         job.payroll,
+        spec,
         planned_steps=job.terms.steps,
         recorded_steps=job.recorded_steps,
         stages=job.terms.stages,
         is_over=job.is_over,
+        inherited=inherited,
     )
 
 
-def judge_payroll(payroll: Payroll, *, planned_steps: int, recorded_steps: int, stages: int, is_over: bool) -> Verdict:
-    """Return the verdict of `judge_job` from the figures that a receipt has."""
+def derive_verdict(
+    payroll: Payroll,
+    spec: JobSpec | None,
+    *,
+    planned_steps: int,
+    recorded_steps: int,
+    stages: int,
+    is_over: bool,
+    inherited: int,
+) -> Verdict:
+    """Return the verdict of `compute_verdict` from the figures that a receipt has."""
+    taint = _describe_taint(payroll.false_updates, inherited + (spec.start.false_updates if spec else 0))
     if payroll.damaged:
-        return Verdict(state="damaged", reason=SENTENCES[Cause.DAMAGED])
+        is_earlier_protocol = spec is not None and spec.version < TRAINING_VERDICT_VERSION
+        damage_names_record = payroll.first_suspect_round and not payroll.false_updates
+        if recorded_steps < planned_steps or is_earlier_protocol or damage_names_record:
+            return Verdict(state="damaged", reason=SENTENCES[Cause.DAMAGED])
+        missing = "too many of its steps are missing from the model"
+        return Verdict(state="untrained", reason=f"{missing}, and {taint}" if taint else missing)
     progress = f"{recorded_steps:,} of {planned_steps:,} steps"
     if not is_over:
         return Verdict(state="running", reason=f"it is still running, with {progress}")
@@ -81,22 +114,25 @@ def judge_payroll(payroll: Payroll, *, planned_steps: int, recorded_steps: int, 
     steps = payroll.steps
     all_steps = recorded_steps * stages
     total = f"{all_steps:,} steps" if stages == 1 else f"the stages' {all_steps:,} steps"
-    if all_steps and not steps.held and 2 * steps.released <= all_steps:
-        return Verdict(state="unreleased", reason=f"the pay for {steps.released:,} of {total} was released")
+    supplied_steps = steps.burnt if spec and supplies_updates(spec) else 0
+    pay = f"the pay for {steps.released:,} of {total} was released"
+    if supplied_steps:
+        pay += f", and the verifier has trained {supplied_steps:,} more itself"
+    if all_steps and not steps.held and 2 * (steps.released + supplied_steps) <= all_steps:
+        return Verdict(state="unreleased", reason=pay)
     if recorded_steps < planned_steps:
         return Verdict(state="unfinished", reason=f"it ended after {progress}")
     if steps.held:
         return Verdict(state="settling", reason=f"the pay for {steps.held:,} of {total} awaits its audits")
-    if payroll.false_updates:
-        return Verdict(state="tainted", reason=describe_false_updates(payroll.false_updates))
-    return Verdict(state="success", reason=f"the pay for {steps.released:,} of {total} was released")
+    if taint:
+        return Verdict(state="tainted", reason=taint)
+    return Verdict(state="success", reason=pay)
 
 
-def judge_run(verdict: Verdict, inherited_false_updates: int) -> Verdict:
-    """Return a successor's verdict, given the false updates of the earlier jobs from which its model descends."""
-    if verdict.state != "success" or not inherited_false_updates:
-        return verdict
-    return Verdict(state="tainted", reason=f"{describe_false_updates(inherited_false_updates)} earlier in its run")
+def _describe_taint(own: int, inherited: int) -> str:
+    if own:
+        return describe_false_updates(own)
+    return f"{describe_false_updates(inherited)} earlier in its run" if inherited else ""
 
 
 def is_trusted(payroll: Payroll, record: int) -> bool:
@@ -104,7 +140,8 @@ def is_trusted(payroll: Payroll, record: int) -> bool:
     if not payroll.first_suspect_round:
         return True
     # A damaged period's first update began from the checkpoint of the record before its own.
-    return record < payroll.first_suspect_round - payroll.damaged
+    first_untrusted = payroll.first_suspect_round - 1 if payroll.damaged else payroll.first_suspect_round
+    return record < first_untrusted
 
 
 def describe_doubts(payroll: Payroll, *, left_out_steps: int, trusted_steps: int) -> list[str]:

@@ -17,7 +17,7 @@ from sentinel_market.network.transport.progress import show_transfer
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.status import SeenStatus
-from sentinel_market.protocol.verdict import judge_job
+from sentinel_market.protocol.verdict import compute_verdict
 from sentinel_market.submitter.connection import Connection
 from sentinel_market.submitter.following.books import describe_pool
 from sentinel_market.submitter.following.history import JobHistory
@@ -155,7 +155,7 @@ class JobHandle:
             if job.is_over and not is_loss_pending and not is_settling:
                 break
             time.sleep(max(0.0, next_report - time.monotonic()))
-        self._finish(job, statuses)
+        self._finish(job, spec, statuses)
 
     def wait_for_acceptance(self) -> None:
         """Wait until the verifier has accepted the job, and its data is uploaded. Raises the errors of `follow`."""
@@ -370,7 +370,7 @@ class JobHandle:
                 self._connection.coordinator, self._connection.chain.market, job, seconds=seconds
             )
 
-    def _finish(self, job: Job, statuses: Sequence[SeenStatus]) -> None:
+    def _finish(self, job: Job, spec: JobSpec | None, statuses: Sequence[SeenStatus]) -> None:
         """Take back the rest of the budget, and raise an error with the cause if the job has failed."""
         is_refunded = self._connection.is_own(job)
         if is_refunded:
@@ -382,11 +382,19 @@ class JobHandle:
                 is_refunded = False
         chain = self._connection.chain
         pool_number = None
-        if judge_job(job).has_failed:
+        if compute_verdict(job, spec).has_failed:
             with suppress(RecoverableError):  # The cause of the failure matters more.
                 if pool_number := chain.pools.find_pool_number(job):
                     log.warning(describe_pool(chain.pools.get_pool(pool_number)))
-        raise_if_failed(chain, job, self._history, statuses=statuses, is_refunded=is_refunded, pool_number=pool_number)
+        raise_if_failed(
+            chain,
+            job,
+            self._history,
+            spec=spec,
+            statuses=statuses,
+            is_refunded=is_refunded,
+            pool_number=pool_number,
+        )
 
     def _read_spec(self, job: Job) -> JobSpec | None:
         job_file = self._store.read(job.terms.job_file)
@@ -421,6 +429,7 @@ def raise_if_failed(
     job: Job,
     history: JobHistory | None,
     *,
+    spec: JobSpec | None = None,
     statuses: Sequence[SeenStatus],
     is_refunded: bool,
     pool_number: int | None,
@@ -440,8 +449,8 @@ def raise_if_failed(
         details = f" The verifier says: {history.failure}" if history.failure not in history.verdict.reason else ""
         advice = "; use a lower --learning-rate, or more --local-steps" if job.payroll.damaged else ""
         raise NoSuccessError(f"{history.describe_verdict()}{details}".rstrip(".") + advice)
-    verdict = judge_job(job)
-    if verdict.distrusts_model:  # The history is missing or behind, because the coordinator is away.
+    verdict = compute_verdict(job, spec)
+    if verdict.distrusts_model or verdict.state == "untrained":
         raise NoSuccessError(f"job {job.number} is {verdict.describe()}")
     if verdict.state == "settling":
         obstacle = find_settling_obstacle(chain, job, statuses) or "pay is held"

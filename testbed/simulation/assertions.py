@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.settlement import Outcome
-from sentinel_market.protocol.verdict import is_trusted, judge_job
+from sentinel_market.protocol.verdict import compute_verdict, is_trusted
 from testbed.scripted_job import PRICE
 from testbed.simulation.failures import Failure
 from testbed.simulation.job import SimulatedJob
@@ -241,7 +241,7 @@ class Referee:
 
     def _check_verdict(self, job: SimulatedJob) -> None:
         state = job.on_chain
-        verdict = judge_job(state).state
+        verdict = compute_verdict(state, job.spec).state
         self._world.events[f"{verdict} job"] += 1
         if self._may_lack_replays(job):
             return

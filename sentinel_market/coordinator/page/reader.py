@@ -42,7 +42,7 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import Job, LeaseId, Report
 from sentinel_market.protocol.messages import Finding
-from sentinel_market.protocol.verdict import Verdict, describe_doubts, judge_job
+from sentinel_market.protocol.verdict import Verdict, compute_verdict, describe_doubts
 from sentinel_market.protocol.waits import Wait
 from sentinel_market.utils.amounts import currency_symbol, format_amount, show_amount
 
@@ -110,7 +110,7 @@ class ViewReader:
         record = None if indexed else self._chain.market.newest_record(job)
         pool = None if indexed else self._chain.pools.find_pool(job)
         validation = self._list_points(job)
-        verdict = judge_job(job)
+        verdict = compute_verdict(job, spec)
         events = self._history.list_events(job.id, limit=_MAX_EVENTS)
         accusations = self._list_accusations(job)
         parties = [pool.organizer if pool else job.submitter, job.terms.verifier]
@@ -254,7 +254,9 @@ class ViewReader:
         return [self._summarize(job, self._history.get_spec(job.id)) for job in jobs]
 
     def _summarize(self, job: Job, spec: JobSpec | None) -> JobSummary:
-        return summarize_job(job, spec, self._explain_wait(job, spec), verdict=judge_job(job), fee_bps=self._fee_bps)
+        return summarize_job(
+            job, spec, self._explain_wait(job, spec), verdict=compute_verdict(job, spec), fee_bps=self._fee_bps
+        )
 
     def _list_points(self, job: Job) -> list[ValidationPoint]:
         return self._database.progress.list_validation_points(job.id, _MAX_EVALUATIONS)

@@ -40,7 +40,7 @@ from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.protocol.messages import GENERATION_PROMPTS
 from sentinel_market.protocol.pool import Pool, describe_architecture, list_backer_limits
-from sentinel_market.protocol.verdict import judge_run
+from sentinel_market.protocol.verdict import compute_verdict
 from sentinel_market.utils.amounts import brief_amount, show_amount
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import shorten
@@ -72,7 +72,8 @@ class RunReader(ViewReader):
         for job in tainting:
             sentences = self._describe_doubts(job, self._history.get_spec(job.id), self._list_points(job))
             doubts += [f"In the earlier job {job.number}: {sentence}" for sentence in sentences]
-        verdict = judge_run(view.verdict, sum(job.payroll.false_updates for job in tainting))
+        inherited = sum(job.payroll.false_updates for job in tainting)
+        verdict = compute_verdict(jobs[-1], self._history.get_spec(jobs[-1].id), inherited=inherited)
         return replace(view, summary=_inherit_taint(view.summary, tainting), verdict=verdict, doubts=doubts)
 
     def read_runs(self) -> list[RunSummary]:

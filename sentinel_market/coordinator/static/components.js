@@ -19,7 +19,7 @@ const TONES = {
     "refused",
     "undecided",
   ],
-  bad: ["stalled", "damaged", "failed", "rejected", "slashed", "banned"],
+  bad: ["stalled", "untrained", "damaged", "failed", "rejected", "slashed", "banned"],
 };
 const getTone = (state) => Object.keys(TONES).find((tone) => TONES[tone].includes(state)) ?? "";
 

@@ -10,7 +10,7 @@ const STATES = {
   burnt: "Its update was missing, or another stage of its pipeline was false.",
   returned: "A slash or the network's owner gave it back to the submitter.",
 };
-const FAILURES = ["damaged", "unfinished", "unreleased"];
+const FAILURES = ["untrained", "damaged", "unfinished", "unreleased"];
 
 export const payCard = (title, pay) =>
   card(

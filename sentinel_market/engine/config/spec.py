@@ -443,6 +443,7 @@ class StartSection:
             so that the learning rate does not jump.
         clears_momentum: Whether the first round of local steps ignores the checkpoint's outer momentum. That momentum
             is a sum of earlier updates, so it would go on moving the weights at the earlier learning rate.
+        false_updates: The failed replays of earlier jobs that taint the checkpoint. No step reads this count.
     """
 
     checkpoint: OptionalDigest = ""
@@ -451,6 +452,7 @@ class StartSection:
     tokens: Annotated[int, Field(ge=0, le=2**62, exclude_if=operator.not_)] = field(default=0, compare=False)
     earliest_decay: Annotated[int, Field(ge=0, le=2**40, exclude_if=operator.not_)] = 0
     clears_momentum: Annotated[bool, Field(exclude_if=operator.not_)] = False
+    false_updates: Annotated[int, Field(ge=0, le=2**40, exclude_if=operator.not_)] = field(default=0, compare=False)
 
 
 @with_config(STRICT)

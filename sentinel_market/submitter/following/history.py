@@ -35,7 +35,7 @@ from sentinel_market.protocol.messages import (
 )
 from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan, plan_round
 from sentinel_market.protocol.settlement import Payroll, Position
-from sentinel_market.protocol.verdict import Verdict, judge_job, judge_run
+from sentinel_market.protocol.verdict import Verdict, compute_verdict
 from sentinel_market.submitter.following.books import Books, read_books
 from sentinel_market.submitter.following.doubts import (
     describe_job_doubts,
@@ -248,7 +248,7 @@ class JobHistory:
     def verdict(self) -> Verdict:
         """Whether the job is a success. The false updates of `tainted_predecessors` count too."""
         inherited = sum(earlier.payroll.false_updates for earlier in self.tainted_predecessors)
-        return judge_run(judge_job(self.job), inherited)
+        return compute_verdict(self.job, self.spec, inherited=inherited)
 
     @property
     def trusted_records(self) -> list[int]:

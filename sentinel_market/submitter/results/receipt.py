@@ -15,7 +15,7 @@ from sentinel_market.protocol.market import Address, Domain, Lease, LeaseId, Rou
 from sentinel_market.protocol.messages import AuditMessage
 from sentinel_market.protocol.pool import MAX_JOBS
 from sentinel_market.protocol.rounds import count_steps_by_lease, plan_round
-from sentinel_market.protocol.verdict import Verdict, is_trusted, judge_run
+from sentinel_market.protocol.verdict import Verdict, is_trusted
 from sentinel_market.submitter.following.doubts import describe_job_doubts
 from sentinel_market.submitter.following.records import RecordedRound
 from sentinel_market.submitter.results.early_receipt import EarlyReceipt
@@ -114,7 +114,8 @@ class Receipt(BaseModel):
     @property
     def verdict(self) -> Verdict:
         """The job's verdict, in which the false updates that the model has from earlier jobs count too."""
-        return judge_run(self.statement.verdict, sum(earlier.false_updates for earlier in self.predecessors))
+        inherited = sum(earlier.false_updates for earlier in self.predecessors)
+        return self.statement.derive_verdict(self.spec, inherited=inherited)
 
     def steps_by_account(self) -> dict[str, int]:
         """Return the recorded steps of each worker in the run. In a pipeline, every stage counts each step."""

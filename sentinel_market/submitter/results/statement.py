@@ -8,7 +8,7 @@ from typing import Final
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Address, Job, Uint32
 from sentinel_market.protocol.settlement import Payroll, Position, StepTotals
-from sentinel_market.protocol.verdict import Verdict, judge_job, judge_payroll
+from sentinel_market.protocol.verdict import TRAINING_VERDICT_VERSION, Verdict, compute_verdict, derive_verdict
 from sentinel_market.submitter.following.books import Books, read_books
 
 _MAX_COUNT: Final = 2**48
@@ -41,11 +41,11 @@ class Statement:
     positions: dict[Address, AccountPay]
 
     @classmethod
-    def from_job(cls, job: Job, positions: Iterable[Position], *, fee_bps: int) -> Statement:
+    def from_job(cls, job: Job, spec: JobSpec, positions: Iterable[Position], *, fee_bps: int) -> Statement:
         """Return the statement of a job, whose positions were read with the same payroll."""
         paid = [position for position in positions if position.steps != StepTotals()]
         return cls(
-            verdict=judge_job(job),
+            verdict=compute_verdict(job, spec),
             books=read_books(job, fee_bps),
             price=job.terms.price,
             recorded_steps=job.recorded_steps,
@@ -59,19 +59,26 @@ class Statement:
         """The `Position.passes` of each account."""
         return {account: pay.passes for account, pay in self.positions.items()}
 
+    def derive_verdict(self, spec: JobSpec, *, inherited: int = 0) -> Verdict:
+        """Return the verdict that follows from the statement's figures. See `compute_verdict`."""
+        return derive_verdict(
+            self.payroll,
+            spec,
+            planned_steps=spec.training.steps,
+            recorded_steps=self.recorded_steps,
+            stages=spec.parallelism.stages,
+            is_over=self.is_over,
+            inherited=inherited,
+        )
+
     def find_contradictions(self, spec: JobSpec) -> list[str]:
         """Return a phrase for each part of an untrusted statement that does not follow from the others."""
         if not all(0 <= count < _MAX_COUNT for count in self._list_counts()):
             return ["an impossible count of steps or updates"]
         stages = spec.parallelism.stages
         steps = vars(self.payroll.steps)
-        verdict = judge_payroll(
-            self.payroll,
-            planned_steps=spec.training.steps,
-            recorded_steps=self.recorded_steps,
-            stages=stages,
-            is_over=self.is_over,
-        )
+        verdict = self.derive_verdict(spec)
+        has_earlier_wording = spec.version < TRAINING_VERDICT_VERSION
 
         problems = []
         if not self.books.is_balanced:
@@ -84,7 +91,7 @@ class Statement:
             problems.append("other positions than its payroll")
         if self.payroll.false_updates and not self.payroll.first_suspect_round:
             problems.append("false updates in no record")
-        if verdict != self.verdict:
+        if verdict.state != self.verdict.state or (verdict != self.verdict and not has_earlier_wording):
             problems.append("another verdict than its pay shows")
         return problems
 

@@ -80,8 +80,8 @@ def verify_result(folder: Path, chain: ChainClient | None) -> ResultCheck:
             problems = differences_from_chain(receipt, chain)
             problems += _compare_predecessors(receipt, chain)
             if not problems:
-                earlier_statements = [(job, _read_statement(chain, job.job_id)) for job in receipt.predecessors]
-            current = _read_statement(chain, receipt.job_id)
+                earlier_statements = [(job, _read_statement(chain, job)) for job in receipt.predecessors]
+            current = _read_statement(chain, receipt)
             false_updates = _describe_false_updates(chain, receipt.job_id)
             unchecked_reason = ""
     except ChainMismatchError as error:
@@ -188,7 +188,7 @@ def _compare_predecessors(receipt: Receipt, chain: ChainClient) -> list[str]:
     differences = []
     for earlier in receipt.predecessors:
         problems = differences_from_chain(earlier, chain)
-        if not earlier.statement.can_precede(_read_statement(chain, earlier.job_id)):
+        if not earlier.statement.can_precede(_read_statement(chain, earlier)):
             problems.append("the job on the chain has other pay")
         differences += [f"for job {earlier.job_number}, {problem}" for problem in problems]
     return differences
@@ -210,10 +210,11 @@ def _describe_unknown_steps(receipt: Receipt | EarlyReceipt) -> list[str]:
     return [f"NOT CHECKED: the first {format_count(num_unknown, 'step')}, which this receipt leaves out."]
 
 
-def _read_statement(chain: ChainClient, job_id: str) -> Statement:
-    """Return a job's statement as of now."""
-    job = chain.market.get_job(job_id)
-    return Statement.from_job(job, chain.market.list_job_positions(job), fee_bps=chain.deployment.coordinator_fee_bps)
+def _read_statement(chain: ChainClient, receipt: Receipt) -> Statement:
+    """Return the statement of a receipt's job as of now."""
+    job = chain.market.get_job(receipt.job_id)
+    positions = chain.market.list_job_positions(job)
+    return Statement.from_job(job, receipt.spec, positions, fee_bps=chain.deployment.coordinator_fee_bps)
 
 
 def _describe_false_updates(chain: ChainClient, job_id: str) -> list[str]:

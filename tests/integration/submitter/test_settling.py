@@ -42,7 +42,7 @@ class EndedJob:
     """A job whose steps are all recorded and held. Step N is in record N + 2.
 
     Args:
-        losses: The validation losses after 0, 1, 2 and more steps.
+        losses: The validation losses after 0, 1, 2 and more steps. With fewer than five, the job ends early.
         left_out: The steps that the loss check has left out.
     """
 
@@ -62,12 +62,13 @@ class EndedJob:
         accept_job(self.id, sam.verifier)
         self.lease = self.worker.chain.market.claim_slot(self.id, 0, self.worker.account)
         layout = StageLayout(spec.model, 0, 1, get_parameter_specs(spec.model, 0, 1))
-        for steps in range(spec.training.steps + 1):
+        last_step = min(spec.training.steps, len(losses) - 1)
+        for steps in range(last_step + 1):
             state = Checkpoint.initial(layout, seed=10 * handle.number + steps)
             with sam.market.connect(sam.verifier) as client:
                 for blob in with_manifest([state.to_bytes()]):
                     checkpoint = client.put_blob(self.id, blob)
-            changes: dict[str, Any] = {"checkpoint": checkpoint, "last": steps == spec.training.steps}
+            changes: dict[str, Any] = {"checkpoint": checkpoint, "last": steps == last_step}
             if not steps:
                 changes["work"] = ()
             record = make_lone_record(sam.market.job(self.id), self.lease, min(steps, 1), **changes)
@@ -236,7 +237,7 @@ def test_damage_without_held_steps_leads_to_the_best_checkpoint(
     sam: Submitter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     quote, handle = post_job(sam)
-    job = EndedJob(sam, handle)
+    job = EndedJob(sam, handle, losses=(9, 5, 6, 7))
     settle(job.id, sam.verifier, job.worker.account, DAMAGED, steps=0)
     release_all(job.id, sam.verifier)
     monkeypatch.setattr(sam.client, "post", Mock(return_value=handle))

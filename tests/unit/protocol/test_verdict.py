@@ -1,18 +1,9 @@
-"""The verdict on a run of several jobs, and the warnings beside a verdict."""
+"""The warnings beside a verdict."""
 
 from dataclasses import replace
 
 from sentinel_market.protocol.settlement import Payroll, StepTotals
-from sentinel_market.protocol.verdict import Verdict, describe_doubts, judge_run
-
-
-def test_an_inherited_false_update_taints_only_a_success() -> None:
-    success = Verdict(state="success", reason="all pay was released")
-    damaged = Verdict(state="damaged", reason="true steps no longer train the model")
-
-    assert judge_run(success, 0) == success
-    assert judge_run(success, 1).state == "tainted"
-    assert judge_run(damaged, 1) == damaged
+from sentinel_market.protocol.verdict import describe_doubts
 
 
 def test_steps_that_only_the_owner_has_released_get_a_warning() -> None:

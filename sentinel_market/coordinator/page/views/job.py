@@ -326,8 +326,8 @@ def build_job_view(
 
 
 def _get_state(job: Job, wait: Wait, verdict: Verdict) -> str:
-    if verdict.state == "damaged":
-        return "damaged"
+    if verdict.state in ("damaged", "untrained"):
+        return verdict.state
     if job.is_over and not job.is_settled:
         return "settling"
     if verdict.state == "unreleased":

@@ -47,12 +47,13 @@ def test_a_successor_starts_from_a_kept_checkpoint_that_is_no_newer_than_the_wan
 @pytest.mark.parametrize(
     ("outcome", "expected"),
     [
-        ({"verdict": make_statement(*[RELEASED] * 4, damaged=True).verdict}, 2),
+        ({"verdict": make_statement(*[RELEASED] * 3, damaged=True).verdict}, 2),
+        ({"verdict": make_statement(*[RELEASED] * 4, damaged=True).verdict}, 4),
         ({"verdict": make_statement(*[FROZEN] * 4).verdict}, 2),
         ({"diverged": True}, 2),
         ({}, 4),
     ],
-    ids=["damaged", "unreleased", "diverged", "closed"],
+    ids=["damaged", "untrained", "unreleased", "diverged", "closed"],
 )
 def test_a_damaged_jobs_successor_starts_from_the_best_checkpoint_unasked(
     monkeypatch: pytest.MonkeyPatch, outcome: dict[str, Any], expected: int

@@ -6,18 +6,22 @@ from unittest.mock import Mock
 
 import pytest
 
+from sentinel_market.engine.config.spec import StartSection
+from sentinel_market.protocol.job import JobSpec, VerificationSection
 from sentinel_market.protocol.settlement import Payroll, StepTotals
 from sentinel_market.protocol.verdict import is_trusted
 from sentinel_market.submitter.results.statement import AccountPay, Statement, sum_steps
 from testbed.small_job import make_spec
 
 STATES = HELD, RELEASED, FROZEN, BURNT, RETURNED = tuple(vars(StepTotals()))
-SPEC = make_spec(replicas=2, stages=2, steps=4)
+SPEC = replace(make_spec(replicas=2, stages=2, steps=4), verification=VerificationSection(audit="sample"))
+AUDIT_ALL = replace(SPEC, verification=VerificationSection(audit="all"))
+TAINTED_START = replace(SPEC, start=StartSection(false_updates=2))
 PRICE = 7
 FALSE_UPDATE: dict[str, Any] = {"false_updates": 1, "first_suspect_round": 3}
 
 
-def make_statement(*states: str, is_over: bool = True, **payroll: Any) -> Statement:
+def make_statement(*states: str, is_over: bool = True, spec: JobSpec = SPEC, **payroll: Any) -> Statement:
     """Return the statement of a job in which each account has a quarter of the planned steps, all in one state."""
     positions = [
         Mock(worker=f"account {index}", steps=StepTotals(**{state: 2}), passes=int(state == RELEASED))
@@ -35,7 +39,7 @@ def make_statement(*states: str, is_over: bool = True, **payroll: Any) -> Statem
         refund=5,
         spent=lambda _: paid + 3,
     )
-    return Statement.from_job(job, positions, fee_bps=0)
+    return Statement.from_job(job, spec, positions, fee_bps=0)
 
 
 def with_first_account(statement: Statement, **changes: Any) -> Statement:
@@ -52,7 +56,14 @@ def with_first_account(statement: Statement, **changes: Any) -> Statement:
         ((RELEASED, FROZEN), FALSE_UPDATE, "unreleased"),
         ((RELEASED, RELEASED, RELEASED, HELD), {}, "settling"),
         ((HELD,) * 4, {}, "settling"),
-        ((RELEASED,) * 4, {"damaged": True}, "damaged"),
+        ((RELEASED,) * 3, {"damaged": True}, "damaged"),
+        ((RELEASED,) * 4, {"damaged": True}, "untrained"),
+        ((RELEASED,) * 4, {"damaged": True, "first_suspect_round": 3}, "damaged"),
+        ((RELEASED,) * 4, {"damaged": True, "spec": replace(SPEC, version=41)}, "damaged"),
+        ((RELEASED,) * 4, {"spec": TAINTED_START}, "tainted"),
+        ((RELEASED, RELEASED, BURNT, BURNT), {"spec": AUDIT_ALL}, "success"),
+        ((RELEASED, RELEASED, BURNT, BURNT), {"spec": replace(AUDIT_ALL, version=41)}, "unreleased"),
+        ((RELEASED, BURNT, RETURNED, RETURNED), {"spec": AUDIT_ALL}, "unreleased"),
         ((RELEASED,) * 3, {}, "unfinished"),
         ((), {}, "unfinished"),
         ((RELEASED,) * 3, {"is_over": False}, "running"),
@@ -63,10 +74,35 @@ def test_a_success_is_settled_undamaged_and_over_half_released(
 ) -> None:
     statement = make_statement(*states, **options)
     assert statement.verdict.state == verdict
-    assert statement.find_contradictions(SPEC) == []
+    assert statement.find_contradictions(options.get("spec", SPEC)) == []
 
 
-@pytest.mark.parametrize(("payroll", "last"), [(Payroll(), 9), (Payroll(first_suspect_round=5), 4)])
+def test_an_inherited_false_update_taints_only_a_success() -> None:
+    assert make_statement(*[RELEASED] * 4).derive_verdict(SPEC, inherited=1).state == "tainted"
+    assert make_statement(*[RELEASED] * 3).derive_verdict(SPEC, inherited=1).state == "unfinished"
+
+
+@pytest.mark.parametrize("taint", [FALSE_UPDATE, {"spec": TAINTED_START}])
+def test_an_untrained_job_names_its_taint_and_goes_on_from_its_last_checkpoint(taint: dict[str, Any]) -> None:
+    verdict = make_statement(*[RELEASED] * 4, damaged=True, **taint).verdict
+    assert (verdict.state, verdict.has_failed, verdict.distrusts_model) == ("untrained", True, False)
+    assert "missing from the model" in verdict.reason
+    assert "failed" in verdict.reason
+
+
+def test_only_a_receipt_of_an_earlier_protocol_may_word_its_verdict_differently() -> None:
+    statement = make_statement(*[RELEASED] * 4)
+    reworded = replace(statement, verdict=replace(statement.verdict, reason="all went well"))
+    restated = replace(statement, verdict=replace(statement.verdict, state="settling"))
+    assert reworded.find_contradictions(SPEC)
+    assert not reworded.find_contradictions(replace(SPEC, version=41))
+    assert restated.find_contradictions(replace(SPEC, version=41))
+
+
+@pytest.mark.parametrize(
+    ("payroll", "last"),
+    [(Payroll(), 9), (Payroll(first_suspect_round=5), 4), (Payroll(first_suspect_round=5, damaged=True), 3)],
+)
 def test_a_checkpoint_is_trusted_up_to_the_first_failed_period(payroll: Payroll, last: int) -> None:
     assert max(record for record in range(10) if is_trusted(payroll, record)) == last
 
