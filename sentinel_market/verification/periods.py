@@ -9,9 +9,9 @@ Only the job's verifier knows the periods. This module has the periods' rules, w
 
 import math
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from enum import Enum, auto
-from typing import Final
+from typing import Final, Self
 
 from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.protocol.rounds import RoundPlan
@@ -69,6 +69,44 @@ class PayPeriod(JsonModel):
     opened_at: int
     first_merged_round: int
     is_forfeited: bool = False
+
+
+class UnprovenUpdates(JsonModel):
+    """The updates that were merged without a passed replay. They taint the model if their account fails a replay.
+
+    Attributes:
+        kept: Those that a replay can still pass.
+        first_rounds: For each account, the first record with any other.
+        first_unknown: The first record whose updates the verifier has lost, or 0. They could be anybody's.
+    """
+
+    kept: tuple[RecordedUpdate, ...] = ()
+    first_rounds: dict[str, int] = {}  # noqa: RUF012 (pydantic copies a default)
+    first_unknown: int = 0
+
+    def add_updates(self, updates: Iterable[RecordedUpdate], *, kept: Collection[RecordedUpdate]) -> Self:
+        """Add the merged ones of some new updates. `kept` has all updates, old or new, that await a replay."""
+        merged = [update for update in (*self.kept, *updates) if update.is_merged]
+        first_rounds = dict(self.first_rounds)
+        for update in merged:
+            if update not in kept:
+                for account in update.accounts:
+                    first_rounds[account] = min(update.round, first_rounds.get(account, update.round))
+        still_kept = tuple(update for update in merged if update in kept)
+        return self.model_copy(update={"kept": still_kept, "first_rounds": first_rounds})
+
+    def add_unknown(self, number: int) -> Self:
+        """Note that an update of the record with this number is lost."""
+        return self.model_copy(update={"first_unknown": self.first_unknown or number})
+
+    def remove(self, passed: RecordedUpdate) -> Self:
+        """Take out an update that has passed its replay."""
+        return self.model_copy(update={"kept": tuple(update for update in self.kept if update != passed)})
+
+    def find_first(self, account: str) -> int:
+        """Return the first record that has merged an unproven update of an account, or 0."""
+        rounds = [update.round for update in self.kept if account in update.accounts]
+        return min(filter(None, (*rounds, self.first_rounds.get(account), self.first_unknown)), default=0)
 
 
 def add_update(

@@ -23,7 +23,7 @@ from typing import Final
 from sentinel_market.node.job.outbox import SEND_ONCE
 from sentinel_market.node.job.snapshot import JobSnapshot
 from sentinel_market.protocol.causes import Cause, Trigger
-from sentinel_market.protocol.market import Job, LeaseId
+from sentinel_market.protocol.market import Job, Lease, LeaseId
 from sentinel_market.protocol.messages import EmaHistory, Finding, Reason
 from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.utils.errors import (
@@ -135,7 +135,8 @@ class Auditor:
                     self._flags = choose_flags(recorded, self._ema_checks.flagged_updates, self.findings)
             for flag in self._flags:
                 keep_inputs(self._session, flag.update.digest, self._checkpoints)
-            self._periods.add_rounds(rounds, job)
+            self._periods.add_rounds(rounds, job, flagged=self._list_flagged())
+        self._periods.add_late_failures()
         self._periods.forget_settled(job)
         self.turned_away &= job.holders.keys()
         struck = [strike_out.account for strike_out in self._periods.strike_outs]
@@ -146,6 +147,14 @@ class Auditor:
     def add_strike_out(self, update: RecordedUpdate, suspicion: Suspicion) -> None:
         """Keep a struck replica for a replay after the next record. Call this before that record is published."""
         self._periods.add_strike_out(StrikeOut(update=update, **vars(suspicion)))
+
+    def add_fault(self, lease: Lease, replica: int, fault: StageFault) -> None:
+        """Accuse a worker whose step a round has refused. A failed replay casts doubt on the account's merged steps."""
+        if fault.audit is not None and not self._session.spec.audits_every_step:
+            self._periods.add_failure(lease.worker)
+        if fault.bars_account:
+            self._periods.bar(lease.worker)
+        self._reporter.accuse(lease, replica, fault)
 
     @property
     def open_periods(self) -> Sequence[PayPeriod]:

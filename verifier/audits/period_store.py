@@ -8,6 +8,7 @@ replays of the closed periods. The secret and the kept updates stay the same, so
 import logging
 import secrets
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import partial
 from itertools import batched, islice
 
 from sentinel_market.node.job.session import JobSession, find_periods_file
@@ -19,7 +20,7 @@ from sentinel_market.protocol.settlement import Outcome, Settlement
 from sentinel_market.utils.blobs import JsonModel
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.files import exists, write_atomically
-from sentinel_market.verification.periods import PayPeriod, RecordedUpdate, add_update
+from sentinel_market.verification.periods import PayPeriod, RecordedUpdate, UnprovenUpdates, add_update
 from verifier.audits.replays import keep_inputs
 from verifier.audits.spool import find_stored_replica
 from verifier.checkpoints.manager import CheckpointManager
@@ -55,7 +56,10 @@ class _PeriodsFile(JsonModel):
         closed: The closed periods, by the number of their settlement.
         findings: The failed replays whose workers no record has dropped yet.
         strike_outs: The struck replicas that await their replays, oldest first.
-        barred: The struck accounts that a replay has blamed. They never return to the job.
+        barred: The accounts that never return to the job.
+        unproven: The merged updates that no replay has passed.
+        failed: The accounts that have failed a replay, each with the `first_merged_round` of its newest failure.
+        failures: The failures that move no pay, by number. No replay could find them again after a restart.
     """
 
     secret: str
@@ -66,6 +70,9 @@ class _PeriodsFile(JsonModel):
     findings: tuple[Finding, ...] = ()
     strike_outs: tuple[StrikeOut, ...] = ()
     barred: tuple[str, ...] = ()
+    unproven: UnprovenUpdates = UnprovenUpdates(first_unknown=1)
+    failed: dict[str, int] = {}  # noqa: RUF012
+    failures: dict[int, Settlement] = {}  # noqa: RUF012
 
 
 class RecordedRound(JsonModel):
@@ -100,8 +107,12 @@ class PeriodStore:
             job = session.snapshot.job
             if job.payroll.steps.held:
                 log.warning("Job %d: its pay periods are lost, so only the owner can decide the held pay.", job.number)
-            secret = secrets.token_bytes(32).hex()
-            self._saved = _PeriodsFile(secret=secret, rounds=job.rounds, last_number=job.payroll.highest_settlement)
+            self._saved = _PeriodsFile(
+                secret=secrets.token_bytes(32).hex(),
+                rounds=job.rounds,
+                last_number=job.payroll.highest_settlement,
+                unproven=UnprovenUpdates(first_unknown=1 if job.recorded_steps else 0),
+            )
 
     @property
     def open(self) -> Mapping[str, PayPeriod]:
@@ -121,7 +132,7 @@ class PeriodStore:
 
     @property
     def barred(self) -> Sequence[str]:
-        """The struck accounts that a replay has blamed. Without a bar, a cheat could lie again until its slash."""
+        """The accounts that cannot return. Without a bar, a cheat could spoil one round after the other."""
         return self._saved.barred
 
     @property
@@ -142,7 +153,7 @@ class PeriodStore:
         The passes of a struck account wait.
         """
         struck = {strike_out.account for strike_out in self.strike_outs}
-        settlements = []
+        settlements = list(self._saved.failures.values())
         for number, outcome in self._outcomes.items():
             period = self._saved.closed[number]
             if outcome is Outcome.PASSED and period.account in struck:
@@ -174,13 +185,16 @@ class PeriodStore:
         numbered = enumerate(records, start=self._saved.rounds + 1)
         return [self._read_round(snapshot, record, number) for number, record in numbered]
 
-    def add_rounds(self, rounds: Sequence[RecordedRound], job: Job) -> None:
+    def add_rounds(self, rounds: Sequence[RecordedRound], job: Job, *, flagged: Collection[RecordedUpdate]) -> None:
         """Draw among the updates from `read_rounds`. Call this before the files of their rounds are deleted."""
         secret = bytes.fromhex(self._saved.secret)
         periods = self._saved.open
+        unproven = self._saved.unproven
         dropped: set[LeaseId] = set()
-        for recorded in rounds:
+        for number, recorded in enumerate(rounds, start=self._saved.rounds + 1):
             record = recorded.record.digest()
+            if len(recorded.updates) * job.terms.stages < len(recorded.record.work):
+                unproven = unproven.add_unknown(number)
             dropped.update(recorded.record.dropped)
             for update in recorded.updates:
                 periods = add_update(periods, update, secret=secret, record=record, time=job.time)
@@ -195,8 +209,10 @@ class PeriodStore:
             for strike_out in self.strike_outs
         )
         forfeited = dict(enumerate(_list_forfeited(updates.values(), job.time), start=self._saved.last_number + 1))
+        kept = {*flagged, *(period.kept for period in (*periods.values(), *self.undecided.values()))}
         self._save(
             rounds=job.rounds,
+            unproven=unproven.add_updates(updates.values(), kept=kept),
             open=periods,
             findings=findings,
             strike_outs=strike_outs,
@@ -211,12 +227,11 @@ class PeriodStore:
         """
         if job.block == self._checked_block:
             return
-        closed = {}
-        for number, period in self._saved.closed.items():
-            if not self._market.has_settlement(job.id, number, block=job.block):
-                closed[number] = period
-        if closed != self._saved.closed:
-            self._save(closed=closed)
+        is_settled = partial(self._market.has_settlement, job.id, block=job.block)
+        closed = {number: period for number, period in self._saved.closed.items() if not is_settled(number)}
+        failures = {number: failure for number, failure in self._saved.failures.items() if not is_settled(number)}
+        if (closed, failures) != (self._saved.closed, self._saved.failures):
+            self._save(closed=closed, failures=failures)
         self._outcomes = {number: outcome for number, outcome in self._outcomes.items() if number in closed}
         self._checked_block = job.block
 
@@ -295,6 +310,35 @@ class PeriodStore:
         for number, period in self.undecided.items():
             if period.kept == update:
                 self._outcomes[number] = outcome
+        if outcome is Outcome.PASSED:
+            self._save(unproven=self._saved.unproven.remove(update))
+
+    def bar(self, account: str) -> None:
+        """Turn an account away for the rest of the job."""
+        if account not in self.barred:
+            self._save(barred=(*self.barred, account))
+
+    def add_failure(self, account: str) -> None:
+        """Tell the chain from which record on the model has unproven updates of an account that has failed a replay.
+
+        The settlement has no steps, and is added only if it says something new.
+        """
+        failed = self._saved.failed
+        if failed.get(account):
+            return
+        first = self._saved.unproven.find_first(account)
+        if first != failed.get(account):
+            number = self._saved.last_number + 1
+            failure = Settlement(
+                number=number, worker=account, steps=0, outcome=Outcome.FAILED, first_merged_round=first
+            )
+            failures = self._saved.failures | {number: failure}
+            self._save(last_number=number, failed=failed | {account: first}, failures=failures)
+
+    def add_late_failures(self) -> None:
+        """Taint the model if a record has merged an update of an account after the account's failed replay."""
+        for account in self._saved.failed:
+            self.add_failure(account)
 
     def fail(self, account: str, update: RecordedUpdate, job: Job, finding: Finding | None) -> None:
         """Fail all held steps of the account that a replay blames, also those of other periods or of none.
@@ -308,27 +352,27 @@ class PeriodStore:
         """
         if finding is not None:
             self._save(findings=tuple((self.findings | {finding.accused: finding}).values()))
-        if account not in self.barred and any(strike_out.account == account for strike_out in self.strike_outs):
-            self._save(barred=(*self.barred, account))
+        if any(strike_out.account == account for strike_out in self.strike_outs):
+            self.bar(account)
         held = self._market.get_position(job.id, account, block=job.block).steps.held
         # A pass that has not reached the chain is withdrawn. The other outcomes release nothing, and so they stand.
         standing = {item.number: item for item in self.list_settlements() if item.outcome is not Outcome.PASSED}
         decided = sum(item.steps for item in standing.values() if item.worker == account)
         own = {number: period for number, period in self._saved.closed.items() if period.account == account}
         replaced = {number: period for number, period in own.items() if number not in standing}
-        periods = [period for period in (*replaced.values(), *self.open.values()) if period.account == account]
-        merged_rounds = [update.merged_round, *(period.first_merged_round for period in periods)]
+        first = self._saved.unproven.find_first(account)
         failed = PayPeriod(
             account=account,
             steps=max(0, held - decided),
             kept=update,
             opened_at=job.time,
-            first_merged_round=min(filter(None, merged_rounds), default=0),
+            first_merged_round=min(filter(None, (first, update.merged_round)), default=0),
         )
         others = {number: period for number, period in self._saved.closed.items() if number not in replaced}
         self._save_closed([failed], others)
         self._outcomes = {number: outcome for number, outcome in self._outcomes.items() if number in others}
         self._outcomes[self._saved.last_number] = Outcome.FAILED
+        self._save(failed=self._saved.failed | {account: failed.first_merged_round})
 
     def mark_damaged(self, update: RecordedUpdate, job: Job) -> None:
         """Add a settlement without steps, which tells the chain that true steps no longer train the model."""

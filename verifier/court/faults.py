@@ -58,6 +58,7 @@ class StageFault:
         details: The EMA check's figures, or the broken rule.
         audit: The failed audit, or None if the step is refused without an audit.
         ema: The history of the metric that the web page plots.
+        bars_account: Whether the worker's account can never return to the job.
     """
 
     stage: int
@@ -67,6 +68,7 @@ class StageFault:
     details: str = ""
     audit: FailedAudit | None = None
     ema: EmaHistory | None = None
+    bars_account: bool = False
 
     def to_drop(self) -> Reason:
         """Return the reason for dropping the worker."""

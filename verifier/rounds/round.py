@@ -199,7 +199,7 @@ class Round:
     def _accuse(self, tracker: ReplicaTracker) -> None:
         fault = tracker.fault
         assert fault is not None
-        self._state.reporter.accuse(tracker.leases[fault.stage], tracker.replica, fault)
+        self._state.auditor.add_fault(tracker.leases[fault.stage], tracker.replica, fault)
         self._state.clocks.excuse(tracker.members)  # The other stages may have waited for the faulty stage.
 
     def _check_nan_reports(self) -> bool:
