@@ -28,8 +28,7 @@ def write_report(history: JobHistory, path: Path) -> None:
     """Write the report of a job. The caller has refreshed its history."""
     job = history.job
     title = escape(f"Job {job.number}: {history.spec.name}")
-    warnings = [steps.describe(job.number, history.spec) for steps in history.unaudited]
-    warnings += history.describe_doubts()
+    warnings = history.report.describe_doubts()
     if history.diverged:
         warnings.append("Training gave NaN or Inf, so the job ended early.")
     parts = [

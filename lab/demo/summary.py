@@ -130,7 +130,7 @@ def read_summary(
     return Summary(
         seed=history.spec.seed,
         steps=job.recorded_steps,
-        left_out_steps=history.count_left_out_steps(job.rounds),
+        left_out_steps=history.report.left_out_steps,
         verdict=history.verdict.state,
         validation_loss=next(
             (evaluation.loss for evaluation in history.validation if evaluation.steps == job.recorded_steps), None

@@ -3,14 +3,12 @@
 `list`, `show` and `close` need no torch. The others import it lazily.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -31,21 +29,14 @@ from sentinel_market.network.identity import require_submitter
 from sentinel_market.network.stalls import BlockClock
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
-from sentinel_market.protocol.verdict import Verdict, compute_verdict, describe_false_updates
+from sentinel_market.protocol.verdict import is_trusted
 from sentinel_market.protocol.waits import find_progress_time, is_stalled
+from sentinel_market.submitter.following.ancestors import list_tainted_predecessors
 from sentinel_market.submitter.following.books import describe_pool, describe_refund, read_books
-from sentinel_market.submitter.following.doubts import (
-    describe_job_doubts,
-    describe_tainted_predecessor,
-    list_tainted_predecessors,
-    list_trusted_records,
-)
 from sentinel_market.submitter.pools.backing import close_if_stalled
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError, RecoverableError, SentinelError, SpecError
-
-if TYPE_CHECKING:
-    from sentinel_market.submitter.following.history import JobHistory
+from sentinel_market.verification.report import JobReport
 
 _job_number = click.argument("number", metavar="JOB", type=click.IntRange(1))
 _key = click.option(
@@ -54,15 +45,6 @@ _key = click.option(
 _network = click.option(
     "--network", metavar="LINE", help="Join line of the job's network, which later commands remember."
 )
-
-
-@dataclass(frozen=True, kw_only=True)
-class _Outcome:
-    """What `job show` can tell about a model without a key. `best_steps` is None if it is unknown."""
-
-    verdict: Verdict
-    doubts: Sequence[str] = ()
-    best_steps: int | None = None
 
 
 @click.group("job")
@@ -81,7 +63,7 @@ def list_jobs(context: CommandContext, *, limit: int, pools: bool) -> None:
         context.print_result([pool_json(pool) for pool in newest], text)
         return
     jobs = list_newest_jobs(context.reader, limit)
-    states = {job.id: _read_state(context, job) for job in jobs}
+    states = {job.id: _read_state(context, job, report) for job, report in _read_chain_reports(context, jobs)}
     rows = [
         (
             job.number,
@@ -104,14 +86,12 @@ def show(context: CommandContext, number: int) -> None:
     """Show a job's state, verdict, compute class, terms, money and slots."""
     job = get_job(context.reader, number)
     spec, problem = _read_spec(context, job)
-    state = _read_state(context, job)
+    report = _read_report(context, job)
+    state = _read_state(context, job, report)
     compute_class = None if spec is None else spec.compute_class
     terms = job.terms
     classes = f"unknown, because {problem}" if spec is None else spec.describe_classes()
     books = read_books(job, context.reader.deployment.coordinator_fee_bps)
-    outcome = _read_outcome(context, job, spec)
-    if outcome.verdict.state == "tainted":
-        state = "tainted"
     fee_state = "paid" if job.is_accepted else "due"
     fields = {
         "job": f"{number}, {state}",
@@ -130,19 +110,15 @@ def show(context: CommandContext, number: int) -> None:
         "refunded": show_amount(books.refunded),
         "deadline": "over" if job.is_closed else f"in {terms.deadline - job.time:,} s",
     }
+    paragraphs = report.describe_doubts()
     if job.is_over:
-        fields["verdict"] = outcome.verdict.describe()
-    if outcome.verdict.distrusts_model:
-        best = f"`sentinel job watch {number} --once` names it"
-        if spec and outcome.best_steps is not None:
-            best = f"after step {spec.start.steps + outcome.best_steps:,}"
-        fields["best checkpoint"] = f"{best}; `sentinel job continue {number}` goes on from there"
+        paragraphs.insert(0, report.describe_outcome())
     pool = context.reader.pools.find_pool(job)
     if pool:
         fields["submitter"] = f"pool {pool.number}, organized by {context.display_name(pool.organizer)}"
     if not job.is_accepted:
         fields["acceptance"] = "none" if job.is_closed else f"awaited for {job.closes_at - job.time:,} s more"
-    text = "\n\n".join([format_fields(fields), *map(format_paragraph, outcome.doubts)])
+    text = "\n\n".join([format_fields(fields), *map(format_paragraph, paragraphs)])
     if pool:
         text += f"\n\n{format_paragraph(describe_pool(pool))}"
     if not job.is_closed:
@@ -151,8 +127,9 @@ def show(context: CommandContext, number: int) -> None:
     facts = {
         "compute_class": compute_class,
         "books": books.to_json(),
-        "verdict": outcome.verdict,
-        "doubts": outcome.doubts,
+        "verdict": report.verdict,
+        "replays": report.replays,
+        "doubts": report.describe_doubts(),
     }
     context.print_result(_job_json(job, state) | facts, text)
 
@@ -166,6 +143,7 @@ def watch(context: CommandContext, *, number: int, key: str, once: bool, network
     """Follow a job's progress and audits until it is settled, and then reclaim the unspent budget.
 
     Only the job's participants can read its progress. With --json, each update is printed as one line.
+    It exits with code 4 unless the job is a success.
     """
     if network is not None:
         use_join_line(context, network)
@@ -173,11 +151,13 @@ def watch(context: CommandContext, *, number: int, key: str, once: bool, network
     number = find_newest_job(context, number, trained=False)
     from sentinel_market.cli.posting import unlocked_client
     from sentinel_market.cli.tuning import open_terminal
+    from sentinel_market.submitter.job_handle import require_untainted
     from sentinel_market.train.terminal import ProgressPrinter
 
     previous = None
     with unlocked_client(context, key) as client, ProgressPrinter(open_terminal(context)) as printer:
-        for progress in client.job(number).follow():
+        job = client.job(number)
+        for progress in job.follow():
             if not context.as_json:
                 printer.show(progress)
             elif progress != previous:
@@ -186,18 +166,19 @@ def watch(context: CommandContext, *, number: int, key: str, once: bool, network
                 if progress.failure:
                     context.print_note(f"The verifier ended the job: {progress.failure}.")
                 if progress.verdict:
-                    _print_doubts(context, client.job(number).history(), shown=progress.notes)
+                    _print_doubts(context, job.history().report, shown=progress.notes)
                 return
             previous = progress
-        if previous and previous.verdict and previous.verdict.state == "tainted":
-            context.print_note(format_paragraph(f"Job {number} is {previous.verdict.describe()}."))
+        report = job.history().report
+        context.print_note(format_paragraph(report.describe_outcome()))
         with suppress(RecoverableError):  # The job is done, so an unknown cost is no reason to fail.
-            context.print_note(f"It cost {client.job(number).cost()}.")
+            context.print_note(f"It cost {job.cost()}.")
             pool = context.reader.pools.find_pool(get_job(context.reader, number))
             if pool and pool.state in ("ended", "interrupted"):
                 context.print_note(format_paragraph(describe_pool(pool)))
     key_flag = f" --key {key}" if key else ""
     context.print_note(f"Job {number} is done. Get the model: sentinel job pull {number} FOLDER{key_flag}")
+    require_untainted(number, report.false_updates)
 
 
 @subcommand(job_group, "pull", example="sentinel job pull 1 my-model", checks_pins=True)
@@ -297,11 +278,10 @@ def _name_submitter(context: CommandContext, job: Job) -> str:
     return f"pool {number}" if number else context.display_name(job.submitter)
 
 
-def _read_state(context: CommandContext, job: Job) -> str:
+def _read_state(context: CommandContext, job: Job, report: JobReport) -> str:
     """Return "stalled", the verdict if it is open, tainted or bad, or else the job's state on the chain."""
-    spec, _ = _read_spec(context, job)
-    verdict = compute_verdict(job, spec)
-    if verdict.distrusts_model or verdict.state in ("settling", "tainted", "untrained"):
+    verdict, spec = report.verdict, report.spec
+    if verdict.doubts_model or verdict.state == "settling":
         return verdict.state
     if job.is_closed or not job.claimed:
         return get_job_state(job)
@@ -325,47 +305,42 @@ def _read_spec(context: CommandContext, job: Job) -> tuple[JobSpec | None, str]:
         return None, unavailable
 
 
-def _read_outcome(context: CommandContext, job: Job, spec: JobSpec | None) -> _Outcome:
-    """Return the verdict and the doubts. If the coordinator is away, only the chain's counts are known."""
-    if spec is not None:
-        with suppress(SentinelError):
-            return _read_outcome_from_page(context, job, spec)
-    # Without the job files, nothing shows that the run has discarded the false updates of an earlier job.
-    tainted = [earlier for earlier in list_predecessors(context.reader, job) if earlier.payroll.false_updates]
-    doubts = [
-        f"Job {other.number}: {describe_false_updates(other.payroll.false_updates)}."
-        for other in (*tainted, job)
-        if other.payroll.false_updates
-    ]
-    verdict = compute_verdict(job, spec, inherited=sum(earlier.payroll.false_updates for earlier in tainted))
-    return _Outcome(verdict=verdict, doubts=doubts)
-
-
-def _read_outcome_from_page(context: CommandContext, job: Job, spec: JobSpec) -> _Outcome:
+def _read_chain_reports(context: CommandContext, jobs: Sequence[Job]) -> list[tuple[Job, JobReport]]:
+    """Return each job with the report that the chain and the job files give."""
     from sentinel_market.network.connect import connect_coordinator
 
     chain = context.reader
-    with connect_coordinator(chain) as coordinator:
-        page = coordinator.get_verdict(job.number)
-        tainted = list_tainted_predecessors(chain, coordinator, job, spec)
-    records = chain.market.list_records(job) if job.payroll.false_updates else []
-    best = next((record.checkpoint for record in records if record.work and record.total_steps == page.best_steps), "")
-    trusted_record = max(list_trusted_records(spec, job.payroll, records, best=best), default=0)
-    doubts = describe_job_doubts(
-        job.number, spec, job.payroll, records, left_out_steps=page.left_out_steps, trusted_record=trusted_record
-    )
-    return _Outcome(
-        verdict=compute_verdict(job, spec, inherited=sum(earlier.payroll.false_updates for earlier in tainted)),
-        doubts=[*doubts, *map(describe_tainted_predecessor, tainted)],
-        best_steps=page.best_steps,
-    )
+    reports = {}
+    with suppress(SentinelError), connect_coordinator(chain) as coordinator:
+        for job in jobs:
+            with suppress(SpecError):
+                if spec := coordinator.get_job_file(job):
+                    tainted = list_tainted_predecessors(chain, coordinator, job, spec)
+                    reports[job.id] = JobReport.from_chain(job, spec, tainted)
+    for job in jobs:
+        if job.id not in reports:  # Without the job files, nothing shows that the run has discarded a false update.
+            tainted = [earlier for earlier in list_predecessors(chain, job) if earlier.payroll.false_updates]
+            reports[job.id] = JobReport.from_chain(job, None, tainted)
+    return [(job, reports[job.id]) for job in jobs]
 
 
-def _print_doubts(context: CommandContext, history: JobHistory, *, shown: Sequence[str]) -> None:
+def _read_report(context: CommandContext, job: Job) -> JobReport:
+    """Return a report whose verdict is from the chain. Without a key, the feed's figures come from the job's page."""
+    from sentinel_market.network.connect import connect_coordinator
+
+    ((_, report),) = _read_chain_reports(context, [job])
+    with suppress(SentinelError), connect_coordinator(context.reader) as coordinator:
+        shown = coordinator.get_verdict(job.number)
+        if report.spec and (shown.trusted is None or is_trusted(job.payroll, shown.trusted.record)):
+            return replace(report, **dict(shown))
+    return report
+
+
+def _print_doubts(context: CommandContext, report: JobReport, *, shown: Sequence[str]) -> None:
     """Print a bad or tainted verdict, and the doubts that the progress has not shown."""
-    if history.verdict.distrusts_model or history.verdict.state == "tainted":
-        context.print_note(history.describe_verdict())
-    for doubt in history.describe_doubts():
+    if report.verdict.doubts_model:
+        context.print_note(report.describe_outcome())
+    for doubt in report.describe_doubts():
         if doubt not in shown:
             context.print_note(format_paragraph(doubt))
 

@@ -14,6 +14,7 @@ from sentinel_market.engine.config.fields import get_options
 from sentinel_market.network.chain.submitter import get_job
 from sentinel_market.network.identity import choose_submitter
 from sentinel_market.submitter.client import Client
+from sentinel_market.submitter.job_handle import require_untainted
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.pools.successor import OTHER_MONEY
 from sentinel_market.submitter.posting.store import JobStore
@@ -96,7 +97,7 @@ def continue_pool(
         )
     result = TuneResult(folder=folder, record=read_record(folder))
     terminal.show_result(folder, result.record)
-    _print_json_result(context, result, job.number, cost=cost)
+    _finish(context, result, job.number, cost=cost)
 
 
 def find_checkpoint(context: CommandContext, job: str, *, key: str, best: bool, download: bool) -> EarlierJob:
@@ -117,7 +118,7 @@ def find_checkpoint(context: CommandContext, job: str, *, key: str, best: bool, 
         if not job.isdecimal():
             return client.read_checkpoint(job, best=best)
         handle = client.job(find_newest_job(context, int(job), trained=True))
-        for warning in handle.history().describe_unaudited():
+        for warning in handle.history().report.describe_unaudited():
             open_terminal(context).print_paragraph(warning)
         return handle.fetch_checkpoint(download=download)
 
@@ -140,13 +141,14 @@ def _confirm_and_post(context: CommandContext, client: Client, quote: Quote, run
         resume_flags=run.format_for_resume(quote.request.options, folder),
     )
     result = evaluate(quote, folder, terminal, start_blobs=job.download_start())
-    _print_json_result(context, result, job.number, cost=cost)
+    _finish(context, result, job.number, cost=cost)
 
 
-def _print_json_result(context: CommandContext, result: TuneResult, job: int, *, cost: Cost | None) -> None:
+def _finish(context: CommandContext, result: TuneResult, job: int, *, cost: Cost | None) -> None:
     if context.as_json:
         cost_json = None if cost is None else cost.to_json()
         context.print_result(result_json(result) | {"job": job, "cost": cost_json}, "")
+    require_untainted(job, result.record.end.false_updates)
 
 
 def _ask_to_start(context: CommandContext, client: Client, quote: Quote, run: RunFlags) -> bool:

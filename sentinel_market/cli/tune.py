@@ -76,6 +76,7 @@ def continue_job(
     The new run inherits the training options, unless you override them, and by default trains the remaining steps. If
     the earlier job is yours and still open, it is closed. An absent verifier is replaced, and --verifier names another.
     A job that is damaged, or whose steps were mostly not released, resumes from its best checkpoint.
+    A job that continues a tainted checkpoint is tainted too.
     Without --out or --name, the result goes beside the earlier one, so my-model is continued in my-model-2.
 
     If a pool's job has ended early, or the pay for false steps has come back, its organizer continues it with the

@@ -48,6 +48,11 @@ class Verdict:
         """Whether training should go on from the job's best checkpoint, instead of its last."""
         return self.state in {"damaged", "unreleased"}
 
+    @property
+    def doubts_model(self) -> bool:
+        """Whether a user of the last checkpoint must be warned."""
+        return self.distrusts_model or self.state in {"tainted", "untrained"}
+
     def describe(self) -> str:
         """Return the state and the reason, in lower case and without a full stop."""
         if self.state == "success":
@@ -57,12 +62,46 @@ class Verdict:
         return f"{'no success' if self.has_failed else 'not settled yet'}, because {self.reason}"
 
 
+@dataclass(frozen=True, kw_only=True)
+class Replays:
+    """How much of a model's training was checked. In a pipeline, each stage has its own updates.
+
+    Attributes:
+        updates: The workers' recorded updates.
+        replayed: Those of them with the proof of a replay.
+        supplied: The further updates that the verifier has computed in place of a worker. They have no proof.
+    """
+
+    updates: Uint32
+    replayed: Uint32
+    supplied: Uint32
+
+    def describe(self) -> str:
+        """Return the counts as sentences."""
+        text = f"{self.replayed:,} of {format_count(self.updates, 'update')}"
+        if self.replayed == self.updates > 1:
+            text = f"All {self.updates:,} updates"
+        text += " was replayed." if self.replayed == 1 else " were replayed."
+        return f"{text} The verifier supplied {self.supplied:,} more itself." if self.supplied else text
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrustedCheckpoint:
+    """A kept checkpoint, by the number of its record and its job's own steps. By default it is the job's start."""
+
+    record: Uint32 = 0
+    steps: Uint32 = 0
+
+
 class ShownVerdict(JsonModel):
     """The part of a job's public view that `sentinel job show` prints, since it has no key to read the feed."""
 
     model_config = ConfigDict(extra="ignore")
     best_steps: Uint32 | None = None
+    trusted: TrustedCheckpoint | None = None
+    replays: Replays | None = None
     left_out_steps: Uint32 = 0
+    lost_flags: Uint32 = 0
 
 
 def supplies_updates(spec: JobSpec) -> bool:
@@ -136,7 +175,7 @@ def _describe_taint(own: int, inherited: int) -> str:
 
 
 def is_trusted(payroll: Payroll, record: int) -> bool:
-    """Return whether the checkpoint of the record with this number precedes all failed and damaged pay periods."""
+    """Return whether the checkpoint of the record with this number precedes all suspect updates and all damage."""
     if not payroll.first_suspect_round:
         return True
     # A damaged period's first update began from the checkpoint of the record before its own.
@@ -144,31 +183,7 @@ def is_trusted(payroll: Payroll, record: int) -> bool:
     return record < first_untrusted
 
 
-def describe_doubts(payroll: Payroll, *, left_out_steps: int, trusted_steps: int) -> list[str]:
-    """Return the sentences about false, left-out and unsettled steps, for the command, the page and the model card.
-
-    Args:
-        left_out_steps: The recorded steps that strikes or the loss check have left out of the merge.
-        trusted_steps: The steps of the last kept checkpoint that `is_trusted`, or 0 for the job's start.
-    """
-    sentences = []
-    if payroll.false_updates:
-        checkpoint = f"the one after step {trusted_steps:,}" if trusted_steps else "the one that the job started from"
-        sentences.append(
-            f"{describe_false_updates(payroll.false_updates)}, so the model may hold more false updates. "
-            f"The last kept checkpoint before the first failed pay period is {checkpoint}."
-        )
-    if left_out_steps:
-        sentences.append(f"The verifier left {format_count(left_out_steps, 'recorded step')} out of the model.")
-    if payroll.steps_decided_by_owner:
-        steps = format_count(payroll.steps_decided_by_owner, "recorded step")
-        sentences.append(
-            f"The network's owner decided the pay for {steps}, for which no audit is known to have passed."
-        )
-    return sentences
-
-
 def describe_false_updates(count: int) -> str:
-    """Return words such as "2 recorded updates failed their replays"."""
+    """Return words such as "2 updates failed their replays"."""
     replays = "its replay" if count == 1 else "their replays"
-    return f"{format_count(count, 'recorded update')} failed {replays}"
+    return f"{format_count(count, 'update')} failed {replays}"

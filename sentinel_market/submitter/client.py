@@ -218,6 +218,8 @@ class Client:
                 f"{folder} was modified after its job; `sentinel model verify {folder}` lists the changes"
             )
         earlier = replace(earlier, spec=receipt.spec)
+        if not earlier.start.false_updates:  # In a result of release 0.30, only the receipt shows the taint.
+            earlier = replace(earlier, start=(read_receipt(start) or receipt).end)
         return EarlierJob(**vars(earlier), allowed_workers=receipt.allowed_workers)
 
     def request_funds(self, quote: Quote) -> None:

@@ -17,7 +17,7 @@ from sentinel_market.network.transport.progress import show_transfer
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.status import SeenStatus
-from sentinel_market.protocol.verdict import compute_verdict
+from sentinel_market.protocol.verdict import compute_verdict, describe_false_updates
 from sentinel_market.submitter.connection import Connection
 from sentinel_market.submitter.following.books import describe_pool
 from sentinel_market.submitter.following.history import JobHistory
@@ -54,6 +54,7 @@ from sentinel_market.utils.errors import (
 from sentinel_market.utils.files import expand_path
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.text import short_address
+from sentinel_market.verification.report import find_record
 
 log = logging.getLogger(__name__)
 UNKNOWN_TEMPLATE: Final = (
@@ -71,7 +72,7 @@ class JobRefusedError(ConfigError):
 
 
 class NoSuccessError(FatalError):
-    """A job is damaged, at most half of its steps were released, or it cannot be settled now. It has a result."""
+    """A job is untrained or damaged, too little of its pay was released, or it cannot be settled. It has a result."""
 
 
 class JobHandle:
@@ -111,7 +112,7 @@ class JobHandle:
             ConfigError: There is no such job, or the identity is not one of its parties.
             JobRefusedError: The verifier did not accept the job.
             DivergedError: Training gave NaN or Inf.
-            NoSuccessError: The job is damaged, at most half of its steps were released, or its settling has stopped.
+            NoSuccessError: The job is untrained or damaged, too little pay was released, or its settling has stopped.
             FatalError: Before its last step, the job was closed, reached its deadline, or lost its verifier.
         """
         chain = self._connection.chain
@@ -261,6 +262,7 @@ class JobHandle:
         """Find the job's newest checkpoint. The job may be of an earlier protocol.
 
         If the job is damaged, or at most half of its steps were released, its best checkpoint is taken instead.
+        A job that continues a tainted checkpoint is tainted too.
 
         A checkpoint that the coordinator stores is neither downloaded nor uploaded: `Client.post` has it copied there.
         The new job avoids this job's verifier if that is absent. Posting the new job closes this job, if it is yours.
@@ -293,13 +295,13 @@ class JobHandle:
         statuses = self._connection.coordinator.get_statuses(job.id)
         is_absent = is_verifier_absent(job, statuses, contact_seconds=self._connection.chain.network.contact_seconds)
         is_finished = job.is_settled and job.recorded_steps == job.terms.steps  # Its verifier has rightly left.
-        if not history.verdict.distrusts_model:  # The new job starts from the newest checkpoint, with all its doubts.
-            source = replace(source, warnings=bound_warnings([*source.warnings, *history.describe_doubts()]))
+        report = history.report_until(find_record(history.recorded_steps, start.steps - spec.start.steps))
+        source = replace(source, warnings=bound_warnings([*source.warnings, *report.describe_doubts()]))
         return EarlierJob(
             spec=spec,
             source=source,
             data=data or None,
-            start=start,
+            start=replace(start, false_updates=report.false_updates),
             blobs=blobs,
             job=job,
             allowed_workers=job.terms.allowed_workers,
@@ -424,6 +426,15 @@ def upload_job(connection: Connection, job: Job, blobs: Sequence[Blob], *, spec:
         ) from None
 
 
+def require_untainted(job_number: int, false_updates: int) -> None:
+    """Raise FatalError if failed replays taint a job's model, so that no script takes it for a success."""
+    if false_updates:
+        raise FatalError(
+            f"the model of job {job_number} is tainted, because {describe_false_updates(false_updates)} in its run; "
+            "go back to a checkpoint before that, or use --audit all"
+        )
+
+
 def raise_if_failed(
     chain: ChainClient,
     job: Job,
@@ -445,12 +456,12 @@ def raise_if_failed(
             f"{ended}, because training diverged to NaN or Inf; start again with a lower --learning-rate, or with "
             "--audit all if a worker was slashed"
         )
-    if history and history.verdict.distrusts_model:
+    if history and (history.verdict.distrusts_model or history.verdict.state == "untrained"):
         details = f" The verifier says: {history.failure}" if history.failure not in history.verdict.reason else ""
-        advice = "; use a lower --learning-rate, or more --local-steps" if job.payroll.damaged else ""
-        raise NoSuccessError(f"{history.describe_verdict()}{details}".rstrip(".") + advice)
+        advice = "; use a lower --learning-rate, or more --local-steps" if history.verdict.state == "damaged" else ""
+        raise NoSuccessError(f"{history.report.describe_outcome()}{details}".rstrip(".") + advice)
     verdict = compute_verdict(job, spec)
-    if verdict.distrusts_model or verdict.state == "untrained":
+    if verdict.distrusts_model or verdict.state == "untrained":  # The coordinator is away, so the history is behind.
         raise NoSuccessError(f"job {job.number} is {verdict.describe()}")
     if verdict.state == "settling":
         obstacle = find_settling_obstacle(chain, job, statuses) or "pay is held"

@@ -26,6 +26,7 @@ from sentinel_market.train.evaluation.trackers import CurveReporter
 from sentinel_market.train.keywords import keyword_errors
 from sentinel_market.train.terminal import ProgressPrinter, Terminal
 from sentinel_market.train.tune import TuneResult, choose_folder, evaluate, require_outputs
+from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError, DivergedError, RecoverableError, SentinelError
 from sentinel_market.utils.settings import Settings, load_settings
 
@@ -166,10 +167,14 @@ def post_and_follow(
     try:
         if pool:
             terminal.print_paragraph(describe_pool(pool.read()))
+        history = job.history()
         cost = job.cost()
     except RecoverableError:  # The model is saved, so an unknown cost is no reason to fail.
         return job, None
+    terminal.print_paragraph(history.report.describe_outcome())
     terminal.print(f"It cost {cost}.")
+    if pool is None:
+        terminal.print(f"{show_amount(history.books.refunded)} of its budget has been refunded.")
     return job, cost
 
 

@@ -13,6 +13,7 @@ In the EMA check, `strikes` checks the tensors between stages by `boundary_metri
 updates. `ema_curves` keeps the metrics of both for plots.
 
 A passed audit leaves a proof (`proofs`), and `ledger` compares the proofs with the audits that the job's verifier owes.
+`report` turns a ledger into the job's outcome, with the sentences about it.
 `qualifying` defines the step with which a new worker shows that its machine reproduces the compute class.
 Tensor shapes use the letters of `sentinel_market.engine`.
 """

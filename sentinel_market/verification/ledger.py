@@ -1,4 +1,4 @@
-"""The audits that a job's verifier owes, and the audits that are proven.
+"""The fold over a job's records and messages: which updates are merged, and which audits are owed and proven.
 
 The submitter, the coordinator and `sentinel model verify` all count with an `AuditLedger`. The verifier owes:
 
@@ -10,14 +10,16 @@ without a signature.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from itertools import zip_longest
 from typing import NamedTuple
 
 from sentinel_market.protocol.history import Round
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import NO_UPDATE, Job, LeaseId, RoundRecord
-from sentinel_market.protocol.messages import AuditMessage, Signed, UpdateMessage
+from sentinel_market.protocol.messages import AuditMessage, RoundMessage, Signed, UpdateMessage
+from sentinel_market.protocol.verdict import Replays, supplies_updates
 from sentinel_market.utils.text import format_count
 from sentinel_market.verification.unaudited import StepId, UnauditedSteps
 
@@ -70,11 +72,20 @@ class _Recorded(NamedTuple):
 
 
 class AuditLedger:
-    """Matches a job's proofs with its records. A proof may arrive before its record, and more than once."""
+    """Matches a job's proofs with its records. A proof may arrive before its record, and more than once.
+
+    While one thread adds to it, any thread may call the methods that `compile_report` needs, and `is_proven`.
+
+    Attributes:
+        lost_flags: The highest `RoundMessage.lost_flags`. A verifier that loses its disk counts from 0 again.
+    """
 
     def __init__(self, spec: JobSpec) -> None:
         self._spec = spec
-        self._num_records = 0
+        self.lost_flags = 0
+        self._cursors: list[tuple[int, ...]] = [()]  # The cursors after 0, 1, 2 and more records.
+        self._left_out: dict[int, tuple[int, ...]] = {}  # The replicas that are not merged, by the record's number.
+        self._supplied: list[int] = []  # The record's number for each update that the verifier has supplied.
         self._work: list[tuple[int, _UpdateId]] = []  # Each recorded update, after the number of its record.
         self._steps: dict[_UpdateId, int] = {}  # The steps of each recorded update.
         self._recorded: defaultdict[LeaseId, list[_Recorded]] = defaultdict(list)
@@ -84,19 +95,28 @@ class AuditLedger:
 
     def add_record(self, record: RoundRecord | Round) -> None:
         """Add the job's next record, beginning with the acceptance."""
-        self._num_records += 1
+        number = len(self._cursors)
+        self._cursors.append(record.cursors)
         for work in record.work:
             if work.newest_update != NO_UPDATE:  # Otherwise there is nothing to prove.
-                self._work.append((self._num_records, (work.worker, work.newest_update)))
+                self._work.append((number, (work.worker, work.newest_update)))
                 self._steps[work.worker, work.newest_update] = work.steps
+            elif supplies_updates(self._spec):
+                self._supplied.append(number)
             if work.worker in self._next_steps:
                 step = self._next_steps[work.worker]
-                self._recorded[work.worker].append(_Recorded(self._num_records, step, work.newest_update))
+                self._recorded[work.worker].append(_Recorded(number, step, work.newest_update))
         stages = self._spec.parallelism.stages
         self._next_steps = {}
         for replica, cursor in enumerate(record.cursors):
             members = record.roster[replica * stages : (replica + 1) * stages]
             self._next_steps |= dict.fromkeys(members, (replica, cursor))
+
+    def add_round_message(self, number: int, message: RoundMessage) -> None:
+        """Add the verifier's message about the record with this number, which must be added first."""
+        self.lost_flags = max(self.lost_flags, message.lost_flags)
+        if message.left_out:
+            self._left_out[number] = message.left_out
 
     def add_proof(self, proof: AuditMessage, update: Signed[UpdateMessage]) -> None:
         """Add a proof of the job's verifier. `update` is from `open_proof`, and must be signed by its lease's key."""
@@ -110,29 +130,46 @@ class AuditLedger:
         return (update.message.worker, update.digest) in self._steps
 
     def is_proven(self, worker: LeaseId, digest: str) -> bool:
-        """Return whether a worker's update with this digest has a proof. Any thread may call this method."""
+        """Return whether a worker's update with this digest has a proof."""
         return (worker, digest) in self._proven
 
     def count_replayed_steps(self) -> int:
         """Return the recorded steps that have a proof. In a pipeline, every stage counts each step."""
         return sum(steps for update, steps in self._steps.items() if update in self._proven)
 
-    def find_unaudited(
-        self, failed: Mapping[LeaseId, str], left_out: Mapping[int, Collection[int]], *, num_records: int
-    ) -> list[UnauditedSteps]:
-        """Return the merged updates without a proof of some workers, the earliest first. Any thread may call this.
+    def count_replays(self, num_records: int) -> Replays:
+        """Return the updates in the first `num_records` records, and how many of them have a proof."""
+        updates = [update for record, update in self._work if record <= num_records]
+        return Replays(
+            updates=len(updates),
+            replayed=sum(update in self._proven for update in updates),
+            supplied=sum(record <= num_records for record in self._supplied),
+        )
+
+    def count_left_out_steps(self, num_records: int) -> int:
+        """Return the steps in the first `num_records` records that the merge has left out of the model."""
+        steps = 0
+        for record, replicas in list(self._left_out.items()):
+            if record <= num_records:
+                cursors = enumerate(zip_longest(self._cursors[record - 1], self._cursors[record], fillvalue=0))
+                steps += sum(after - before for replica, (before, after) in cursors if replica in replicas)
+        return steps
+
+    def find_unaudited(self, failed: Mapping[LeaseId, str], *, num_records: int) -> list[UnauditedSteps]:
+        """Return the merged updates without a proof of some workers, the earliest first.
 
         Args:
             failed: The account of each lease that has failed an audit.
-            left_out: By the number of a record, the replicas whose updates are not in the model.
             num_records: Later records are ignored.
         """
+        if supplies_updates(self._spec):  # Each merged update has passed its replay, or is the verifier's own.
+            return []
         unaudited = []
         for worker, account in failed.items():
             updates = []
             for update in self._recorded.get(worker, ()):
                 replica, _ = update.step
-                is_merged = update.record <= num_records and replica not in left_out.get(update.record, ())
+                is_merged = update.record <= num_records and replica not in self._left_out.get(update.record, ())
                 if is_merged and not self.is_proven(worker, update.digest):
                     updates.append(update)
             if updates:

@@ -27,17 +27,13 @@ class UnauditedSteps:
     steps: tuple[StepId, ...]
     record: int
 
-    def describe_risk(self, spec: JobSpec) -> str:
-        """Return the warning that the commands and the web page share."""
-        return (
+    def describe(self, job_number: int, spec: JobSpec) -> str:
+        """Return the warning, which names the steps, and any checkpoint that may lack them."""
+        warning = (
             f"Worker {short_address(self.account)} failed an audit, and the verifier has not confirmed its recorded "
             f"{describe_updates(self.steps, spec)}. So the model may hold false steps."
         )
-
-    def describe(self, job_number: int, spec: JobSpec) -> str:
-        """Return the warning for the submitter. The text names the steps, and any checkpoint that may lack them."""
-        warning = self.describe_risk(spec)
-        if not spec.rounds.keep_history:  # `describe_job_doubts` names a checkpoint that is kept.
+        if not spec.rounds.keep_history:  # The warning about the taint names a checkpoint that is kept.
             return warning
         return (
             f"{warning} To continue from the last checkpoint before them, run "

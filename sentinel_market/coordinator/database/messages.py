@@ -91,7 +91,7 @@ class MessageRepository(Repository):
                     _ADD_COMPUTE_TIME,
                     {"job": job_id, "lease": str(signed.message.worker), "ms": signed.message.compute_ms},
                 )
-            if isinstance(signed.message, RoundMessage) and (signed.message.left_out or signed.message.findings):
+            if isinstance(signed.message, RoundMessage):
                 _add_round_note(connection, signed.message, appended.position)
             if isinstance(signed.message, ReportMessage):
                 connection.execute(update(JOBS).filter_by(job=job_id).values(reported_at=int(time.time())))
@@ -176,15 +176,12 @@ class MessageRepository(Repository):
 
 
 def _add_round_note(connection: Connection, message: RoundMessage, position: int) -> None:
-    # A record does not name the replica of its work, but the updates do. All stages of a replica have the same steps.
-    steps = {work.newest_update: work.steps for work in message.record.work}
-    updates = select(MESSAGES.c.replica, MESSAGES.c.digest).where(_IS_IN_JOB, MESSAGES.c.digest.in_(steps))
-    steps_by_replica = {replica: steps[digest] for replica, digest in connection.execute(updates, {"job": message.job})}
+    if not (message.left_out or message.findings or message.lost_flags):
+        return
     note = {
         "job": message.job,
         "position": position,
         "record": message.record.digest(),
-        "left_out_steps": sum(steps_by_replica.get(replica, 0) for replica in set(message.left_out)),
         "has_findings": bool(message.findings),
     }
     connection.execute(insert(ROUND_NOTES), note)

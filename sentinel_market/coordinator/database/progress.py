@@ -101,11 +101,15 @@ class ProgressRepository(Repository):
                 findings[finding] = findings.get(finding) or report
         return dict(islice(findings.items(), limit))
 
-    def get_left_out(self, job_id: str, record: str) -> tuple[int, ...]:
-        """Return the replicas that the merge has left out of the record with this digest."""
+    def list_noted_records(self, job_id: str) -> list[str]:
+        """Return the digests of the records that `ROUND_NOTES` lists. Some may never reach the chain."""
+        return self._engine.fetch_column(select(ROUND_NOTES.c.record).filter_by(job=job_id))
+
+    def get_noted_round(self, job_id: str, record: str) -> RoundMessage | None:
+        """Return the first message about one of those records, unless it is deleted or too large."""
         notes = select(ROUND_NOTES.c.position).filter_by(job=job_id, record=record)
         sizes = _select_sizes(job_id).where(MESSAGES.c.position.in_(notes)).order_by(MESSAGES.c.position).limit(1)
-        return next((message.left_out for message in self._read_rounds(job_id, sizes).values()), ())
+        return next(iter(self._read_rounds(job_id, sizes).values()), None)
 
     def list_case_messages(self, job_id: str, limit: int) -> list[Signed[Message]]:
         """Return the first reports and rulings of a job."""

@@ -62,10 +62,9 @@ ROUND_NOTES: Final = Table(
     Column("job", String, primary_key=True),
     Column("position", BigInteger, primary_key=True),  # The position of the round's message.
     Column("record", String, nullable=False),  # The digest of its record, which may never reach the chain.
-    Column("left_out_steps", BigInteger, nullable=False),
     Column("has_findings", Boolean, nullable=False),
 )
-"""The rounds with a left-out update or a finding, so that the web page need not scan a feed."""
+"""The rounds with a left-out update, a finding or lost flags, so that the web page need not scan a feed."""
 
 BLOBS: Final = Table(
     "blobs",

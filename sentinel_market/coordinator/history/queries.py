@@ -9,7 +9,7 @@ from pydantic import TypeAdapter
 from sqlalchemy import ColumnElement, Row, exists, func, select
 
 from sentinel_market.coordinator.database.database import Database
-from sentinel_market.coordinator.database.tables import INDEX_EVENTS, INDEX_JOBS, INDEX_TOTALS, JOBS, ROUND_NOTES
+from sentinel_market.coordinator.database.tables import INDEX_EVENTS, INDEX_JOBS, INDEX_TOTALS, JOBS
 from sentinel_market.coordinator.history.store import (
     ALL_DAYS,
     ALL_JOBS,
@@ -129,13 +129,6 @@ class History:
         is_round = (INDEX_EVENTS.c.job == job_id, INDEX_EVENTS.c.kind.in_(("accepted", "round")))
         query = select(INDEX_EVENTS.c.steps).where(*is_round).order_by(INDEX_EVENTS.c.id).limit(limit)
         return self._engine.fetch_column(query)
-
-    def count_left_out_steps(self, job_id: str) -> int:
-        """Return the recorded steps that the merge has left out, as far as the job's feed still says."""
-        records = select(INDEX_EVENTS.c.record).filter_by(job=job_id, kind="round")
-        notes = select(ROUND_NOTES.c.record, ROUND_NOTES.c.left_out_steps).filter_by(job=job_id)
-        steps_by_record = dict(self._fetch(notes.where(ROUND_NOTES.c.record.in_(records))))  # A message may repeat.
-        return sum(steps_by_record.values())
 
     def list_workers(self, job_id: str) -> dict[LeaseId, str]:
         """Return the account that has claimed each lease of a job."""

@@ -6,6 +6,7 @@ so that visitors cannot slow down the reads that running jobs need.
 
 import math
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from typing import Final
 
@@ -21,7 +22,6 @@ from sentinel_market.coordinator.page.views.account import (
     build_reservation_view,
 )
 from sentinel_market.coordinator.page.views.case import Accusation, CaseView, build_case_view
-from sentinel_market.coordinator.page.views.doubts import find_last_kept, select_trusted
 from sentinel_market.coordinator.page.views.job import (
     FeedProgress,
     JobDetailView,
@@ -35,16 +35,17 @@ from sentinel_market.coordinator.page.views.job import (
 from sentinel_market.coordinator.page.views.market import MarketView, build_listing_view, build_market_view
 from sentinel_market.coordinator.page.views.rounds import describe_events
 from sentinel_market.coordinator.services.coordinator import Coordinator
-from sentinel_market.engine.config.metrics import ValidationPoint, find_best
+from sentinel_market.engine.config.metrics import ValidationPoint
 from sentinel_market.engine.config.spec import PPM
 from sentinel_market.protocol.held_pay import explain_held_pay
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import Job, LeaseId, Report
 from sentinel_market.protocol.messages import Finding
-from sentinel_market.protocol.verdict import Verdict, compute_verdict, describe_doubts
+from sentinel_market.protocol.pool import Pool
 from sentinel_market.protocol.waits import Wait
 from sentinel_market.utils.amounts import currency_symbol, format_amount, show_amount
+from sentinel_market.verification.report import JobReport, compile_report
 
 JOBS_PER_PAGE: Final = 20
 _RECENT_JOBS: Final = 5
@@ -57,7 +58,7 @@ _MAX_ROWS: Final = 50
 _MAX_NAMES: Final = 500
 
 
-class ViewReader:
+class ViewReader(ABC):
     """Builds the views, on any thread. Each method blocks, and may raise ChainUnavailableError or HTTPException."""
 
     def __init__(self, coordinator: Coordinator) -> None:
@@ -110,7 +111,6 @@ class ViewReader:
         record = None if indexed else self._chain.market.newest_record(job)
         pool = None if indexed else self._chain.pools.find_pool(job)
         validation = self._list_points(job)
-        verdict = compute_verdict(job, spec)
         events = self._history.list_events(job.id, limit=_MAX_EVENTS)
         accusations = self._list_accusations(job)
         parties = [pool.organizer if pool else job.submitter, job.terms.verifier]
@@ -123,10 +123,7 @@ class ViewReader:
         progress = FeedProgress(
             record=record,
             wait=self._explain_wait(job, spec),
-            verdict=verdict,
-            doubts=self._describe_doubts(job, spec, validation) + self._describe_unaudited(job, spec, accusations),
-            left_out_steps=self._history.count_left_out_steps(job.id),
-            best_steps=self._find_best_steps(job, verdict, validation),
+            report=self._compile_report(job, spec, pool=pool, points=validation, accusations=accusations),
             late_pay=self._explain_late_pay(job),
             slot_times=self._database.progress.get_slot_times(job),
             training_curve=self._read_training_curve(job),
@@ -251,44 +248,53 @@ class ViewReader:
         return rounds[0].time if rounds and rounds[0].digest == job.newest_record else job.time
 
     def _summarize_all(self, jobs: Iterable[Job]) -> list[JobSummary]:
-        return [self._summarize(job, self._history.get_spec(job.id)) for job in jobs]
+        summaries = []
+        for job in jobs:
+            spec = self._history.get_spec(job.id)
+            may_inherit = job.is_settled and spec is not None and spec.start.steps and not self._stalls.measure_halt()
+            pool = self._chain.pools.find_pool(job) if may_inherit else None
+            summaries.append(self._summarize(job, spec, self._list_tainted_predecessors(job, pool) if pool else ()))
+        return summaries
 
-    def _summarize(self, job: Job, spec: JobSpec | None) -> JobSummary:
-        return summarize_job(
-            job, spec, self._explain_wait(job, spec), verdict=compute_verdict(job, spec), fee_bps=self._fee_bps
-        )
+    def _summarize(self, job: Job, spec: JobSpec | None, tainted_predecessors: Sequence[Job] = ()) -> JobSummary:
+        verdict = JobReport.from_chain(job, spec, tainted_predecessors).verdict
+        return summarize_job(job, spec, self._explain_wait(job, spec), verdict=verdict, fee_bps=self._fee_bps)
 
     def _list_points(self, job: Job) -> list[ValidationPoint]:
         return self._database.progress.list_validation_points(job.id, _MAX_EVALUATIONS)
 
-    def _list_trusted_steps(self, job: Job) -> list[int]:
-        """Return the steps of the checkpoints before a job's first failed or damaged pay period. It must have one."""
-        recorded_steps = self._history.list_recorded_steps(job.id, limit=job.payroll.first_suspect_round)
-        return select_trusted(job.payroll, recorded_steps)
+    def _list_steps_until_suspect(self, job: Job) -> list[int]:
+        """Return a job's steps after each record up to the first suspect one. Without one, the list is empty."""
+        return self._history.list_recorded_steps(job.id, limit=job.payroll.first_suspect_round)
 
-    def _describe_doubts(self, job: Job, spec: JobSpec | None, points: Sequence[ValidationPoint]) -> list[str]:
-        trusted_steps = find_last_kept(spec, self._list_trusted_steps(job), points) if job.payroll.false_updates else 0
-        if spec and trusted_steps:  # The commands and the model card count from the start of the run.
-            trusted_steps += spec.start.steps
-        left_out_steps = self._history.count_left_out_steps(job.id)
-        return describe_doubts(job.payroll, left_out_steps=left_out_steps, trusted_steps=trusted_steps)
+    @abstractmethod
+    def _list_tainted_predecessors(self, job: Job, pool: Pool) -> list[Job]:
+        """Return the earlier jobs of a pool whose false updates are in a job's model. `RunReader` knows the runs."""
 
-    def _describe_unaudited(self, job: Job, spec: JobSpec | None, accusations: Sequence[Accusation]) -> list[str]:
-        """Return the warnings that the submitter's commands give about a cheat's merged steps without an audit."""
+    def _compile_report(
+        self,
+        job: Job,
+        spec: JobSpec | None,
+        *,
+        pool: Pool | None,
+        points: Sequence[ValidationPoint],
+        accusations: Sequence[Accusation],
+    ) -> JobReport:
+        tainted = self._list_tainted_predecessors(job, pool) if pool else []
+        if spec is None:
+            return JobReport.from_chain(job, None, tainted)
         audits = self._audits.jobs.get(job.number)
-        if spec is None or audits is None or audits.tally is None:
-            return []
-        failed = {entry.accused: entry.worker for entry in accusations if entry.finding or entry.status == "slashed"}
-        unaudited = audits.ledger.find_unaudited(failed, audits.left_out, num_records=job.rounds)
-        return [steps.describe_risk(spec) for steps in unaudited]
-
-    def _find_best_steps(self, job: Job, verdict: Verdict, points: Sequence[ValidationPoint]) -> int | None:
-        best = find_best(points)
-        if best is None:
-            return None
-        # Damaged weights can have the lowest loss.
-        is_suspect = verdict.distrusts_model and job.payroll.first_suspect_round
-        return None if is_suspect and best.steps not in self._list_trusted_steps(job) else best.steps
+        convicted = [entry for entry in accusations if entry.finding or entry.status == "slashed"]
+        return compile_report(
+            job,
+            spec,
+            record=job.rounds,
+            tainted_predecessors=tainted,
+            recorded_steps=self._list_steps_until_suspect(job),
+            points=points,
+            ledger=audits.ledger if audits and audits.is_complete else None,
+            convicted={entry.accused: entry.worker for entry in convicted},
+        )
 
     def _explain_late_pay(self, job: Job, account: str | None = None) -> str:
         """Return why the oldest held pay of an account, or of any account, is late. Return "" if it is not."""

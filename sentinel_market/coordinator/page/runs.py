@@ -6,7 +6,6 @@ pledged money. To bound its cost, a refresh reads only the listed pools, and the
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import replace
 from threading import Lock
 from typing import Final
 
@@ -15,8 +14,6 @@ from fastapi import HTTPException
 
 from sentinel_market.coordinator.page.reader import ViewReader
 from sentinel_market.coordinator.page.views.job import (
-    JobDetailView,
-    JobSummary,
     describe_coverage,
     list_terms,
     list_training_settings,
@@ -37,14 +34,15 @@ from sentinel_market.protocol.costs.review import compare_prices, list_price_war
 from sentinel_market.protocol.history import Leader
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing
-from sentinel_market.protocol.market import Job, LeaseId
+from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import GENERATION_PROMPTS
 from sentinel_market.protocol.pool import Pool, describe_architecture, list_backer_limits
-from sentinel_market.protocol.verdict import compute_verdict
+from sentinel_market.protocol.verdict import is_trusted
 from sentinel_market.utils.amounts import brief_amount, show_amount
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import shorten
 from sentinel_market.utils.version import PROTOCOL_VERSION
+from sentinel_market.verification.report import find_record
 
 MAX_LISTED: Final = 6
 SWEEP_POOLS: Final = 20
@@ -57,24 +55,6 @@ class RunReader(ViewReader):
 
     _listed: Sequence[int] = ()
     _unswept: Sequence[int] = ()
-
-    def read_job(self, number: int, worker: LeaseId | None = None) -> JobDetailView:
-        """Return the view of a job. A pool's successor inherits the false updates of the model that it continues."""
-        view = super().read_job(number, worker)
-        if view.pool is None:
-            return view
-        pool_number, _ = view.pool
-        jobs = [job for job in self._chain.pools.get_pool(pool_number).jobs if job.number <= number]
-        if len(jobs) < 2 or jobs[-1].number != number:
-            return view
-        tainting = self._list_tainting_jobs(jobs, self._place_jobs(jobs))
-        doubts = list(view.doubts)
-        for job in tainting:
-            sentences = self._describe_doubts(job, self._history.get_spec(job.id), self._list_points(job))
-            doubts += [f"In the earlier job {job.number}: {sentence}" for sentence in sentences]
-        inherited = sum(job.payroll.false_updates for job in tainting)
-        verdict = compute_verdict(jobs[-1], self._history.get_spec(jobs[-1].id), inherited=inherited)
-        return replace(view, summary=_inherit_taint(view.summary, tainting), verdict=verdict, doubts=doubts)
 
     def read_runs(self) -> list[RunSummary]:
         """Return the open or recently ended runs with the most pledged money.
@@ -167,11 +147,18 @@ class RunReader(ViewReader):
         hourly_pay = describe_hourly_pay(spec, terms.price, job=job, recorded_at=recorded_at)
         return list_needs(spec, terms, plan.proposal.worker, hourly_pay)
 
+    def _list_tainted_predecessors(self, job: Job, pool: Pool) -> list[Job]:
+        jobs = [*(earlier for earlier in pool.jobs if earlier.number < job.number), job]
+        return self._list_tainting_jobs(jobs, self._place_jobs(jobs)) if len(jobs) > 1 else []
+
     def _list_tainting_jobs(self, jobs: Sequence[Job], rows: Sequence[RunJobView]) -> list[Job]:
-        """Return the earlier jobs of which the last job's model has steps from a failed pay period or later."""
-        earlier = zip(jobs[:-1], rows[:-1], strict=True)
-        with_false_updates = [(job, row) for job, row in earlier if job.payroll.false_updates]
-        return [job for job, row in with_false_updates if row.kept_steps > self._list_trusted_steps(job)[-1]]
+        """Return the earlier jobs of which the last job's model has a suspect update."""
+        tainting = []
+        for job, row in zip(jobs[:-1], rows[:-1], strict=True):
+            last_kept = find_record(self._list_steps_until_suspect(job), row.kept_steps)
+            if job.payroll.false_updates and not is_trusted(job.payroll, last_kept):
+                tainting.append(job)
+        return tainting
 
     def _read_generation(self, jobs: Sequence[Job], rows: Sequence[RunJobView]) -> GenerationView | None:
         """Return the newest texts whose checkpoint no successor has discarded."""
@@ -191,6 +178,7 @@ class RunReader(ViewReader):
         job = jobs[-1] if jobs else None
         newest = rows[-1] if rows else None
         points = self._list_points(job) if job else []
+        tainting = self._list_tainting_jobs(jobs, rows)
         return RunSummary(
             number=pool.number,
             state=pool.state,
@@ -201,7 +189,7 @@ class RunReader(ViewReader):
             percent=100 * pool.pledged // pool.target,
             num_backers=pool.num_backers,
             closes_at=pool.closes_at,
-            job=_inherit_taint(newest.summary, self._list_tainting_jobs(jobs, rows)) if newest else None,
+            job=self._summarize(job, self._history.get_spec(job.id), tainting) if job else None,
             trained_steps=newest.first_step + newest.kept_steps if newest else 0,
             planned_steps=newest.first_step + newest.summary.steps if newest else pool.terms.steps,
             loss=points[-1].loss if points else None,
@@ -298,10 +286,6 @@ class RunReader(ViewReader):
         if pool_needs_judges(spec) and not all(map(self._chain.network.slashes_in, spec.classes)):
             return spec, plan, "the verifier would refuse it, because this network does not slash in its compute class"
         return spec, plan, ""
-
-
-def _inherit_taint(summary: JobSummary, tainting_jobs: Sequence[Job]) -> JobSummary:
-    return replace(summary, state="tainted") if tainting_jobs and summary.state == "finished" else summary
 
 
 def _list_jobs(pool: Pool) -> tuple[Job, ...]:

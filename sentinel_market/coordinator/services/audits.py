@@ -11,8 +11,11 @@ import asyncio
 import logging
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
+
+from pydantic import ValidationError
 
 from sentinel_market.coordinator.database.database import Database
 from sentinel_market.coordinator.history.queries import History
@@ -22,6 +25,7 @@ from sentinel_market.protocol.history import AuditTotals, Round
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import PROOFS_TOPIC, AuditMessage
 from sentinel_market.protocol.settlement import Position
+from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.version import PROTOCOL_VERSION
 from sentinel_market.verification.ledger import AuditLedger, AuditTally, count_due_records
 from sentinel_market.verification.proofs import open_proof
@@ -29,7 +33,7 @@ from sentinel_market.verification.proofs import open_proof
 log = logging.getLogger(__name__)
 
 RECENT_SECONDS: Final = 604_800
-"""A job is counted until a week after its end and its last settlement, which is long before its feed is deleted."""
+"""A job counts for its verifier until a week after its end and its last settlement."""
 _NEWEST_ROUNDS: Final = 100
 """The first count of a job reads all its rounds. Later counts read only this many of the newest rounds."""
 _PAUSE_FACTOR: Final = 9
@@ -44,10 +48,11 @@ class JobAudits:
     Attributes:
         verifier: The account of the job's verifier.
         newest_round: The last round in the ledger.
-        left_out: The replicas that the merge has left out, by the number of their record, which counts from 1.
+        unnoted: The number of each record whose message the ledger lacks, by the record's digest.
         feed_position: The ledger has the proofs up to this position of the feed.
-        tally: It is None until the stored proofs have been read.
-        replayed_steps: The result of `count_replayed_steps`, which is counted with the tally.
+        is_complete: Whether the ledger has had all stored records and proofs. It stays as long as the job's feed.
+        tally: It is None until then, and unless the job is recent and of this protocol.
+        replayed_steps: The result of `count_replayed_steps`, or None until the ledger is complete.
         positions: The workers' positions at the block of `read_job`.
         unruled_reports: The number of reports without a ruling.
     """
@@ -55,8 +60,9 @@ class JobAudits:
     verifier: str
     ledger: AuditLedger
     newest_round: Round | None = None
-    left_out: dict[int, tuple[int, ...]] = field(default_factory=dict)
+    unnoted: dict[str, int] = field(default_factory=dict)
     feed_position: int = 0
+    is_complete: bool = False
     tally: AuditTally | None = None
     replayed_steps: int | None = None
     positions: Sequence[Position] = ()
@@ -65,7 +71,7 @@ class JobAudits:
 
 
 class AuditService:
-    """Follows the audits of the recent jobs. Only `run` writes, and any thread may read.
+    """Follows the audits of the stored jobs. Only `run` writes, and any thread may read.
 
     Attributes:
         jobs: The audits of each job, by its number.
@@ -95,7 +101,10 @@ class AuditService:
         """Count the jobs in turn, until the task is cancelled."""
         while True:
             try:
-                for job in await asyncio.to_thread(self._history.list_accepted):
+                stored = await asyncio.to_thread(self._history.list_accepted)
+                for number in self.jobs.keys() - {job.number for job in stored}:
+                    del self.jobs[number]
+                for job in stored:
                     start = time.monotonic()
                     await asyncio.to_thread(self.count, job)
                     await asyncio.sleep(min(_PAUSE_FACTOR * (time.monotonic() - start), _MAX_PAUSE_SECONDS))
@@ -107,14 +116,19 @@ class AuditService:
 
     def count(self, job: Job) -> None:
         """Read a job's new records, and one page of its new proofs, so that a long job does not hold up the others."""
-        if job.is_settled and job.time >= job.retained_from + RECENT_SECONDS:
-            self.jobs.pop(job.number, None)
+        is_old = job.is_settled and job.time >= job.retained_from + RECENT_SECONDS
+        audits = self.jobs.get(job.number)
+        if is_old and audits and audits.is_complete:
+            audits.tally = None
+            audits.unruled_reports = 0
             return
         spec = parse_stored_job_file(self._database.jobs.get_file(job.id), job.terms)
-        if spec is None or spec.version != PROTOCOL_VERSION:  # No verifier serves such a job.
+        if spec is None:
             return
         audits = self.jobs.setdefault(job.number, JobAudits(job.terms.verifier, AuditLedger(spec)))
-        audits.unruled_reports = len(self._history.list_unruled_reports(job.id))
+        owes_audits = not is_old and spec.version == PROTOCOL_VERSION  # No verifier serves an earlier protocol.
+        if owes_audits:
+            audits.unruled_reports = len(self._history.list_unruled_reports(job.id))
 
         # A proof is sent before its settlement, so the positions are read first.
         if audits.read_job is None or audits.read_job.payroll != job.payroll:
@@ -130,21 +144,27 @@ class AuditService:
             del self.jobs[job.number]
             return
         for entry in reversed(rounds):
-            left_out = self._database.progress.get_left_out(job.id, entry.digest)
-            if left_out:
-                audits.left_out[entry.number + 1] = left_out
             audits.ledger.add_record(entry)
+            audits.unnoted[entry.digest] = entry.number + 1
             audits.newest_round = entry
+        # After the loss of a feed, a message can arrive later than its record.
+        for digest in audits.unnoted.keys() & self._database.progress.list_noted_records(job.id):
+            if message := self._database.progress.get_noted_round(job.id, digest):
+                audits.ledger.add_round_message(audits.unnoted.pop(digest), message)
 
         page = self._database.messages.read_page(job.id, audits.feed_position, PROOFS_TOPIC)
         for text, _ in page.envelopes:
-            proof = AuditMessage.model_validate_json(text)
-            audits.ledger.add_proof(proof, open_proof(proof))
+            with suppress(ValidationError, MalformedError):  # An earlier protocol can have other messages.
+                proof = AuditMessage.model_validate_json(text)
+                audits.ledger.add_proof(proof, open_proof(proof))
         audits.feed_position = page.position
         # The index may still lack the record of an update whose pass the positions count.
         num_records = audits.newest_round.number + 1 if audits.newest_round else 0
-        if not page.more and num_records >= audits.read_job.rounds:
-            audits.replayed_steps = audits.ledger.count_replayed_steps()
+        if page.more or num_records < audits.read_job.rounds:
+            return
+        audits.is_complete = True
+        audits.replayed_steps = audits.ledger.count_replayed_steps()
+        if owes_audits:
             passes = {position.worker: position.passes for position in audits.positions}
             accounts = self._history.list_workers(job.id)
             audits.tally = audits.ledger.tally(passes, accounts, due_records=count_due_records(job))

@@ -7,10 +7,10 @@ const STATES = {
   held: "It awaits the audit of its pay period.",
   released: "It belongs to the worker.",
   frozen: "Its pay period failed.",
-  burnt: "Its update was missing, or another stage of its pipeline was false.",
+  burnt: "A stage of its pipeline delivered no true update.",
   returned: "A slash or the network's owner gave it back to the submitter.",
 };
-const FAILURES = ["untrained", "damaged", "unfinished", "unreleased"];
+const TONES = { success: "good", settling: "warn", tainted: "warn", unfinished: "warn" };
 
 export const payCard = (title, pay) =>
   card(
@@ -26,20 +26,15 @@ export const payCard = (title, pay) =>
     }),
   );
 
-function verdictNotice({ verdict: { state, reason }, best_steps: bestSteps, summary }, subject) {
-  if (state === "tainted") return notice("warn", `${subject} is finished but tainted.`); // Its doubts say why.
-  if (state === "success") return notice("good", `${subject} is a success, because ${reason}.`);
-  if (state === "settling") return notice("warn", `${subject} is settling, because ${reason}.`);
-  if (!FAILURES.includes(state) || !summary.recorded_steps) return null;
-  const best = bestSteps === null ? "" : ` Its best checkpoint is at its step ${formatCount(bestSteps)}.`;
-  return notice(state === "unfinished" ? "warn" : "bad", `${subject} is no success, because ${reason}.${best}`);
+function verdictNotice({ verdict: { state }, outcome, summary }) {
+  return state !== "running" && summary.recorded_steps > 0 && notice(TONES[state] ?? "bad", outcome);
 }
 
 /** Return a job's verdict, and the warnings about its model, its deadline, late pay and unruled reports. */
-export function payNotices(job, subject = "The job") {
+export function payNotices(job) {
   const unruled = `No judge has ruled on ${plural(job.unruled_reports, "report")} yet. A slash needs a ruling.`;
   return [
-    verdictNotice(job, subject),
+    verdictNotice(job),
     notice("warn", job.doubts.join(" ")),
     notice("warn", job.deadline_warning),
     notice("warn", job.late_pay),

@@ -59,7 +59,7 @@ export function renderRun([run, commands], _choices, session) {
       pageHead({ title: element("bdi", {}, runTitle(summary)), badges, subtitle }),
       summary.problem && notice("bad", `This run is not listed. ${toSentence(summary.problem)}`),
       notice("warn", [describeState(run), job?.waits_for].filter(Boolean).join(" ")),
-      job && [payNotices(job, run.jobs.length > 1 ? "The newest job" : "The job"), overdueNotice(job)],
+      job && [payNotices(job), overdueNotice(job)],
       plan &&
         keyFigures(
           ["Pledged", summary.pledged, [`of ${summary.target}`, fundingBar(summary)]],

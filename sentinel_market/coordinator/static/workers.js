@@ -23,7 +23,7 @@ const OUTCOMES = {
   audited: "Merged and audited",
   flagged: "Flagged and merged",
   left_out: "Recorded, but left out of the merge",
-  missing: "Recorded, but its update was missing",
+  missing: "Recorded without the worker's update",
   late: "Its replica was late",
   voided: "Another stage was rejected",
   rejected: "Rejected",

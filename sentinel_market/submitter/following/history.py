@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Final, NamedTuple
 
-from sentinel_market.engine.config.metrics import StepMetrics, ValidationPoint, find_best
+from sentinel_market.engine.config.metrics import StepMetrics, ValidationPoint
 from sentinel_market.engine.config.spec import ComputeClass
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.transport.client import CoordinatorClient, FeedPage
@@ -35,19 +35,15 @@ from sentinel_market.protocol.messages import (
 )
 from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan, plan_round
 from sentinel_market.protocol.settlement import Payroll, Position
-from sentinel_market.protocol.verdict import Verdict, compute_verdict
+from sentinel_market.protocol.verdict import Verdict
+from sentinel_market.submitter.following.ancestors import list_tainted_predecessors
 from sentinel_market.submitter.following.books import Books, read_books
-from sentinel_market.submitter.following.doubts import (
-    describe_job_doubts,
-    describe_tainted_predecessor,
-    list_tainted_predecessors,
-    list_trusted_records,
-)
 from sentinel_market.submitter.following.records import RecordedRound, read_recorded_metrics
 from sentinel_market.utils.errors import ChainUnavailableError, CoordinatorUnavailableError, MalformedError
 from sentinel_market.verification.cases import Case, collect_cases
 from sentinel_market.verification.ledger import AuditLedger, AuditTally, count_due_records
 from sentinel_market.verification.proofs import open_proof
+from sentinel_market.verification.report import JobReport, compile_report
 from sentinel_market.verification.unaudited import UnauditedSteps
 
 _MAX_READING_SECONDS: Final = 600
@@ -247,14 +243,17 @@ class JobHistory:
     @property
     def verdict(self) -> Verdict:
         """Whether the job is a success. The false updates of `tainted_predecessors` count too."""
-        inherited = sum(earlier.payroll.false_updates for earlier in self.tainted_predecessors)
-        return compute_verdict(self.job, self.spec, inherited=inherited)
+        return JobReport.from_chain(self.job, self.spec, self.tainted_predecessors).verdict
 
     @property
-    def trusted_records(self) -> list[int]:
-        """The numbers of the records whose checkpoints are kept, and precede all failed and damaged pay periods."""
-        best = find_best(self.validation)
-        return list_trusted_records(self.spec, self.job.payroll, self.records, best=best.checkpoint if best else "")
+    def report(self) -> JobReport:
+        """The job's outcome, with the doubts about its newest checkpoint."""
+        return self.report_until(len(self.rounds))
+
+    @property
+    def recorded_steps(self) -> list[int]:
+        """The job's steps after each record."""
+        return [round_.record.total_steps for round_ in self.rounds]
 
     @property
     def audits(self) -> AuditTally:
@@ -269,7 +268,7 @@ class JobHistory:
     @property
     def unaudited(self) -> list[UnauditedSteps]:
         """For each worker that failed an audit, its recorded steps without the proof of an audit."""
-        return self.unaudited_until(len(self.rounds))
+        return list(self.report.unaudited)
 
     @property
     def is_training(self) -> bool:
@@ -296,9 +295,19 @@ class JobHistory:
         is_early = self.rounds[-1].record.total_steps < self.job.terms.steps
         return notes.failure if is_early or notes.failure.cause is Cause.DAMAGED else None
 
-    def count_left_out_steps(self, record: int) -> int:
-        """Return the steps in the first `record` records that the merge has left out of the model."""
-        return sum(round_.count_steps(self.list_left_out(round_)) for round_ in self.rounds[:record])
+    def report_until(self, record: int) -> JobReport:
+        """Return the job's outcome, with the doubts about the checkpoint of the record with this number."""
+        convicted = [lease for lease in self.leases.values() if lease.id in self._findings or lease.slashed]
+        return compile_report(
+            self.job,
+            self.spec,
+            record=record,
+            tainted_predecessors=self.tainted_predecessors,
+            recorded_steps=self.recorded_steps,
+            points=self.validation,
+            ledger=self.ledger,
+            convicted={lease.id: lease.worker for lease in convicted},
+        )
 
     def list_left_out(self, round_: RecordedRound) -> Sequence[int]:
         """Return the replicas that a round's merge has left out, as far as the feed still says."""
@@ -315,38 +324,9 @@ class JobHistory:
 
     def find_best_round(self) -> RecordedRound | None:
         """Return the round of the trusted checkpoint with the best validation result, or else the untrained round."""
-        rounds = [round_ for round_ in self.rounds if round_.record.checkpoint != NO_CHECKPOINT]
-        untrained = next((round_ for round_ in rounds if not round_.record.total_steps), None)
-        # False or damaged weights can have the lowest loss.
-        trusted = {self.rounds[number - 1].record.checkpoint for number in self.trusted_records}
-        best = find_best(point for point in self.validation if point.checkpoint in trusted or not point.steps)
-        if best is None:
-            return untrained
-        return next(round_ for round_ in rounds if round_.record.checkpoint == best.checkpoint)
-
-    def describe_verdict(self) -> str:
-        """Return the verdict as sentences. If the last model is not to be trusted, they name the best checkpoint."""
-        number = self.job.number
-        text = f"Job {number} is {self.verdict.describe()}."
-        if not self.verdict.distrusts_model:
-            return text
-        best = self.find_best_round()
-        checkpoint = "the one that it started from"
-        if best and best.record.total_steps:
-            checkpoint = f"the one after step {self.spec.start.steps + best.record.total_steps:,}"
-        return f"{text} Its best checkpoint is {checkpoint}, and `sentinel job continue {number}` goes on from there."
-
-    def describe_doubts(self) -> list[str]:
-        """Return the warnings about the false and the left-out updates behind the newest checkpoint."""
-        own = describe_job_doubts(
-            self.job.number,
-            self.spec,
-            self.job.payroll,
-            self.records,
-            left_out_steps=self.count_left_out_steps(len(self.rounds)),
-            trusted_record=max(self.trusted_records, default=0),
-        )
-        return [*own, *map(describe_tainted_predecessor, self.tainted_predecessors)]
+        best_steps = self.report.best_steps or 0
+        rounds = (self.rounds[number - 1] for number in self.checkpoint_records)
+        return next((round_ for round_ in rounds if round_.record.total_steps == best_steps), None)
 
     def describe_missing_checkpoint(self) -> str:
         """Return the error message for a job that has no trained checkpoint."""
@@ -354,19 +334,6 @@ class JobHistory:
         if self.job.is_over:
             return f"job {number} has ended without a checkpoint; `sentinel job list` shows the other jobs"
         return f"job {number} has no checkpoint yet; wait with `sentinel job watch {number}`"
-
-    def describe_unaudited(self) -> list[str]:
-        """Return a warning for each worker in `unaudited`."""
-        return [steps.describe(self.job.number, self.spec) for steps in self.unaudited]
-
-    def unaudited_until(self, record: int) -> list[UnauditedSteps]:
-        """Return the model's unaudited steps of workers that failed an audit, within the first `record` records."""
-        failed = {}
-        for lease_id, lease in self.leases.items():
-            if lease_id in self._findings or lease.slashed:
-                failed[lease_id] = lease.worker
-        left_out = {round_.number: self.list_left_out(round_) for round_ in self.rounds}
-        return self.ledger.find_unaudited(failed, left_out, num_records=record)
 
     def drop_reason(self, worker: LeaseId) -> str | None:
         """Return the reason for dropping a lease: "" if no message has it, and None if the lease was not dropped."""
@@ -421,8 +388,8 @@ class JobHistory:
             for worker in record.dropped:  # A record can also name a lease that has left.
                 self._read_lease(worker)
             self._open_plan = plan_round(self.job.id, self.spec, record, record.digest())
-            self._add_round(RecordedRound(len(self.rounds) + 1, plan, record))
             self.ledger.add_record(record)
+            self._add_round(RecordedRound(len(self.rounds) + 1, plan, record))
         self._stated = {run: stages for run, stages in self._stated.items() if self._find_replica(run)}
 
     def _add_round(self, round_: RecordedRound) -> None:
@@ -550,6 +517,7 @@ class JobHistory:
                 left_out=message.left_out,
                 struck=message.struck,
             )
+            self.ledger.add_round_message(round_.number, message)
             self._add_findings(message.findings)
 
     def _add_findings(self, findings: Sequence[Finding]) -> None:

@@ -18,7 +18,7 @@ from sentinel_market.verification.unaudited import describe_updates
 _PARTY: Final = re.compile(r"(?P<role>[Ww]orker |[Vv]erifier )?(?P<account>0x\w{40})\b")
 _FATES: Final = {
     "frozen": "is frozen, because a replay found a false step. A slash returns it to the budget",
-    "burnt": "is burnt, because its update was missing, or another stage of its pipeline was false",
+    "burnt": "is burnt, because a stage of its pipeline has delivered no true update",
     "returned": "has returned to the budget",
 }
 
@@ -56,9 +56,9 @@ def describe_incidents(history: JobHistory, names: Mapping[str, str] | None = No
             f"unseen. The job's page has the counts. `sentinel job close {history.job.number}` stops a running job."
         )
     if not history.is_training:
-        notes += history.describe_unaudited()
+        notes += history.report.describe_unaudited()
     if history.job.is_over and history.rounds:  # Until then, their counts can change with each record.
-        notes += history.describe_doubts()
+        notes += history.report.describe_doubts()
     return [_name_parties(note, names or {}) for note in dict.fromkeys(notes)]
 
 

@@ -134,7 +134,7 @@ class PoolHandle:
         Args:
             after: The number of the job to continue. With it, a successor that has ended is recognized too.
             learning_rate: A lower rate, down to a tenth of the first job's.
-            best: Take the checkpoint with the best validation result before any failed pay period. That is the default
+            best: Take the checkpoint with the best validation result before any suspect update. That is the default
                 after a job that is damaged or diverged, or whose steps were mostly not released.
             verifier: The account of another verifier.
             stake: Another stake for a slot, as a decimal number in the network's currency.

@@ -16,7 +16,7 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, RoundRecord, Terms
 from sentinel_market.protocol.pool import MAX_JOBS, Pool
 from sentinel_market.protocol.successor import derive_successor
-from sentinel_market.protocol.verdict import describe_false_updates, is_trusted
+from sentinel_market.protocol.verdict import describe_false_updates
 from sentinel_market.submitter.connection import Connection
 from sentinel_market.submitter.following.books import find_current_job
 from sentinel_market.submitter.following.history import JobHistory
@@ -216,12 +216,13 @@ def _list_warnings(history: JobHistory, record: RoundRecord | None, terms: Terms
     if num_lost:
         warnings.append(f"It leaves out the last {format_count(num_lost, 'step')} of job {job.number}.")
     number = history.records.index(record) + 1 if record else 0
-    if record and job.payroll.false_updates and not is_trusted(job.payroll, number):
+    report = history.report_until(number)
+    if report.own_false_updates:
         warnings.append(
             f"In job {job.number}, {describe_false_updates(job.payroll.false_updates)}, so the run stays tainted. "
-            "With --best, it starts before the first failed pay period."
+            "With --best, it starts before the first suspect update."
         )
-    if history.unaudited_until(number):
+    if report.unaudited:
         warnings.append("Its checkpoint has unaudited steps of a worker that failed an audit.")
     if job.undecided_pay:
         warnings.append(f"Pay of {show_amount(job.undecided_pay)} is still held or frozen, and buys no steps.")

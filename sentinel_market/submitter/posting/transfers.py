@@ -136,7 +136,7 @@ def fetch_start(history: JobHistory, *, download: bool = False) -> tuple[StartSe
     source = CheckpointSource(history.coordinator, job.id, spec)
     number = max(history.checkpoint_records, default=0)
     if history.verdict.distrusts_model:
-        log.warning(history.describe_verdict())
+        log.warning(history.report.describe_verdict())
         best = history.find_best_round()
         number = best.number if best else 0
     trained = [record for record in reversed(history.records[:number]) if record.total_steps]
@@ -175,9 +175,9 @@ def fetch_adapter(history: JobHistory) -> Adapter:
     if not job.recorded_steps or not history.checkpoint_records:
         raise ConfigError(history.describe_missing_checkpoint())
     *blobs, _ = download_checkpoint(history, history.checkpoint_records[-1], optimizer=False)
-    warnings = [*history.describe_doubts(), *history.describe_unaudited()]
-    if history.verdict.distrusts_model or history.verdict.state == "settling":
-        warnings.append(history.describe_verdict())
+    warnings = history.report.describe_doubts()
+    if history.verdict.distrusts_model or history.verdict.state in ("settling", "untrained"):
+        warnings.append(history.report.describe_verdict())
     if job.recorded_steps < job.terms.steps:
         warnings.append(f"Job {job.number} has completed only {job.recorded_steps} of its {job.terms.steps} steps.")
     return replace(Adapter.from_blobs(f"job {job.number}", history.spec.train_spec, blobs), warnings=tuple(warnings))

@@ -16,8 +16,8 @@ from sentinel_market.node.job.catch_up import BlobMissingError
 from sentinel_market.node.job.outbox import store_blob
 from sentinel_market.protocol.costs.storage import KEEP_RESULT_SECONDS
 from sentinel_market.protocol.rounds import count_steps_by_lease, is_saved
+from sentinel_market.submitter.following.ancestors import iter_ancestors
 from sentinel_market.submitter.following.books import read_books, sum_books
-from sentinel_market.submitter.following.doubts import describe_tainted_predecessor, iter_ancestors
 from sentinel_market.submitter.following.history import JobHistory
 from sentinel_market.submitter.results.cost import read_cost
 from sentinel_market.submitter.results.download import CheckpointDownload
@@ -48,6 +48,7 @@ from sentinel_market.utils.errors import ConfigError, SentinelError
 from sentinel_market.utils.files import exists, is_file
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.text import format_count, format_duration
+from sentinel_market.verification.report import JobReport
 
 log = logging.getLogger(__name__)
 
@@ -276,6 +277,7 @@ def _make_receipt(history: JobHistory, record: int, predecessors: tuple[Receipt,
     records = tuple(history.records[:record])
     leases = [history.leases[worker] for worker in count_steps_by_lease(records)]
     fee_bps = history.chain.deployment.coordinator_fee_bps
+    report = history.report_until(record)
     receipt = Receipt(
         job_id=history.job.id,
         job_number=history.job.number,
@@ -286,9 +288,10 @@ def _make_receipt(history: JobHistory, record: int, predecessors: tuple[Receipt,
         records=records,
         statement=Statement.from_job(history.job, history.spec, history.positions, fee_bps=fee_bps),
         signers=list_signers(leases),
-        trusted_record=max((number for number in history.trusted_records if number <= record), default=0),
-        left_out_steps=history.count_left_out_steps(record),
-        unaudited=tuple(history.unaudited_until(record)),
+        trusted_record=report.trusted.record if report.trusted else 0,
+        left_out_steps=report.left_out_steps,
+        lost_flags=report.lost_flags,
+        unaudited=tuple(report.unaudited),
         due_records=history.due_records,
         predecessors=predecessors,
     )
@@ -303,6 +306,7 @@ def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources, 
     # If the coordinator has lost messages, the known rounds may begin late or end early.
     first = metrics.get(first_steps - 1, {})
     last = metrics.get(steps - 1, {})
+    report = history.report_until(len(receipt.records))
     provenance = _describe_provenance(history, receipt)
     if past.receipts:
         provenance |= _describe_run(history, receipt, past, source)
@@ -310,26 +314,22 @@ def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources, 
     return RunRecord(
         spec=receipt.spec.train_spec,
         source=source,
-        end=receipt.end,
+        end=replace(receipt.end, false_updates=report.false_updates),
         first_loss=first.get("loss"),
         last_loss=last.get("loss"),
         validation=tuple(point for point in history.validation if point.steps <= steps),
         provenance=provenance,
-        warnings=_list_warnings(history, receipt),
+        warnings=_list_warnings(history, receipt, report),
     )
 
 
-def _list_warnings(history: JobHistory, receipt: Receipt) -> tuple[str, ...]:
+def _list_warnings(history: JobHistory, receipt: Receipt, report: JobReport) -> tuple[str, ...]:
     """Return the warnings of a receipt, with a bad or tainted verdict, and what the receipt cannot show."""
-    warnings = []
-    if history.verdict.distrusts_model or history.verdict.state == "tainted":
-        warnings.append(history.describe_verdict())
-    warnings += receipt.warnings()
+    warnings = [report.describe_verdict()] if report.verdict.doubts_model else []
+    warnings += [*report.describe_doubts(), *receipt.warnings()]
     if receipt.audits is None and history.audits.overdue:
         warnings.append(f"{history.audits.describe()} So false steps may have gone unseen.")
-    known_jobs = {earlier.job_id for earlier in receipt.predecessors}
-    warnings += [describe_tainted_predecessor(job) for job in history.tainted_predecessors if job.id not in known_jobs]
-    return tuple(warnings)
+    return tuple(dict.fromkeys(warnings))
 
 
 def _describe_provenance(history: JobHistory, receipt: Receipt) -> dict[str, str]:
@@ -341,7 +341,7 @@ def _describe_provenance(history: JobHistory, receipt: Receipt) -> dict[str, str
         "workers' pay": str(history.books),
         # A class's name comes from a stranger's listing, so it must not be read as Markdown.
         "compute class": re.sub(r"[^\w .,()@+-]", " ", _describe_classes(history, receipt)),
-        "replayed": "every step" if receipt.spec.audits_every_step else "only a sample of the steps",
+        "replayed": receipt.count_replays().describe(),
         "audits": (receipt.audits or history.audits).describe(),
     }
     pool = history.chain.pools.find_pool(history.job)

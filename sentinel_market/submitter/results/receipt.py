@@ -15,8 +15,7 @@ from sentinel_market.protocol.market import Address, Domain, Lease, LeaseId, Rou
 from sentinel_market.protocol.messages import AuditMessage
 from sentinel_market.protocol.pool import MAX_JOBS
 from sentinel_market.protocol.rounds import count_steps_by_lease, plan_round
-from sentinel_market.protocol.verdict import Verdict, is_trusted
-from sentinel_market.submitter.following.doubts import describe_job_doubts
+from sentinel_market.protocol.verdict import Replays, TrustedCheckpoint, Verdict
 from sentinel_market.submitter.following.records import RecordedRound
 from sentinel_market.submitter.results.early_receipt import EarlyReceipt
 from sentinel_market.submitter.results.statement import Statement
@@ -26,6 +25,7 @@ from sentinel_market.utils.files import is_file
 from sentinel_market.utils.text import format_count
 from sentinel_market.verification.ledger import AuditLedger, AuditTally
 from sentinel_market.verification.proofs import open_proof
+from sentinel_market.verification.report import JobReport
 from sentinel_market.verification.unaudited import UnauditedSteps
 
 RECEIPT_FILE: Final = "receipt.json"
@@ -62,10 +62,12 @@ class Receipt(BaseModel):
         signers: The workers with steps in those records, with their keys.
         trusted_record: The number of the last of those records whose checkpoint was kept and `is_trusted`, or 0.
         left_out_steps: The steps of those records that the merge has left out. The chain cannot confirm them.
+        lost_flags: The flags that the verifier has dropped without a replay. The chain cannot confirm them.
         unaudited: Steps without the proof of an audit, by workers that failed an audit.
         due_records: The number of records whose proofs were due at that time. The chain cannot confirm it.
         audits: The verifier's owed and proven audits, which follow from the other fields. With random audits it is
             None for an earlier checkpoint, because the chain does not say which records a settlement has covered.
+        replays: The updates of those records, and how many of them `proofs` cover. Release 0.30 did not state them.
         proofs: The proofs of the audits, each with its worker's signed update. See `verification.proofs`.
         predecessors: The receipts of the earlier jobs of its pool, oldest first. Each ends with its last record that
             is in this model, or with its acceptance if the run has discarded all its steps.
@@ -84,9 +86,11 @@ class Receipt(BaseModel):
     signers: tuple[UpdateSigner, ...]
     trusted_record: Uint32 = 0
     left_out_steps: Uint32 = 0
+    lost_flags: Annotated[Uint32, Field(exclude_if=operator.not_)] = 0
     unaudited: tuple[UnauditedSteps, ...] = ()
     due_records: int
     audits: AuditTally | None = None
+    replays: Replays | None = None
     proofs: tuple[AuditMessage, ...] = ()
     predecessors: Annotated[tuple[Receipt, ...], Field(max_length=MAX_JOBS - 1, exclude_if=operator.not_)] = ()
 
@@ -103,19 +107,39 @@ class Receipt(BaseModel):
     @property
     def end(self) -> StartSection:
         """The checkpoint of the last record, as in `RunRecord.end`."""
-        return self.spec.checkpoint_after(self.records[-1].cursors, self.records[-1].checkpoint)
-
-    @property
-    def false_updates(self) -> int:
-        """The job's false updates, or 0 if this checkpoint precedes the first failed pay period."""
-        payroll = self.statement.payroll
-        return 0 if is_trusted(payroll, len(self.records)) else payroll.false_updates
+        end = self.spec.checkpoint_after(self.records[-1].cursors, self.records[-1].checkpoint)
+        return replace(end, false_updates=self.report.false_updates)
 
     @property
     def verdict(self) -> Verdict:
         """The job's verdict, in which the false updates that the model has from earlier jobs count too."""
-        inherited = sum(earlier.false_updates for earlier in self.predecessors)
-        return self.statement.derive_verdict(self.spec, inherited=inherited)
+        return self.report.verdict
+
+    @property
+    def report(self) -> JobReport:
+        """The outcome that the receipt states."""
+        inherited = {}
+        for earlier in self.predecessors:
+            if false_updates := earlier.report.own_false_updates:
+                inherited[earlier.job_number] = false_updates
+        trusted_steps = max((record.total_steps for record in self.records[: self.trusted_record]), default=0)
+        return JobReport(
+            number=self.job_number,
+            spec=self.spec,
+            payroll=self.statement.payroll,
+            verdict=self.statement.derive_verdict(self.spec, inherited=sum(inherited.values())),
+            record=len(self.records),
+            tainted_predecessors=inherited,
+            trusted=TrustedCheckpoint(record=self.trusted_record, steps=trusted_steps),
+            replays=self.replays,
+            left_out_steps=self.left_out_steps,
+            lost_flags=self.lost_flags,
+            unaudited=self.unaudited,
+        )
+
+    def count_replays(self) -> Replays:
+        """Return `replays`. If the receipt does not state them, they are counted from its proofs."""
+        return self.replays or self.with_proofs(self.proofs).count_replays()
 
     def steps_by_account(self) -> dict[str, int]:
         """Return the recorded steps of each worker in the run. In a pipeline, every stage counts each step."""
@@ -129,8 +153,7 @@ class Receipt(BaseModel):
 
     def warnings(self) -> tuple[str, ...]:
         """Return the warnings about false, left-out and unaudited steps, about missing proofs, and about held pay."""
-        warnings = self._describe_doubts()
-        warnings += [steps.describe(self.job_number, self.spec) for steps in self.unaudited]
+        warnings = self.report.describe_doubts()
         if self.audits and self.audits.overdue:
             warnings.append(f"{self.audits.describe()} So false steps may have gone unseen.")
         if self.audits and self.audits.pending:
@@ -149,7 +172,7 @@ class Receipt(BaseModel):
         return tuple(warnings)
 
     def with_proofs(self, proofs: Iterable[AuditMessage]) -> Receipt:
-        """Return this receipt with the proofs of the updates that it pays, and with the `audits` that they show.
+        """Return this receipt with the proofs of the updates that it pays, and its `audits` and `replays`.
 
         Raises:
             MalformedError: A proof is invalid.
@@ -169,7 +192,8 @@ class Receipt(BaseModel):
         audits = None
         if self.spec.audits_every_step or self.steps == self.statement.recorded_steps:
             audits = ledger.tally(self.statement.passes, accounts, due_records=self.due_records)
-        return self.model_copy(update={"audits": audits, "proofs": tuple(counted)})
+        replays = ledger.count_replays(len(self.records))
+        return self.model_copy(update={"audits": audits, "replays": replays, "proofs": tuple(counted)})
 
     def rounds(self) -> list[RecordedRound]:
         """Return each record with its plan. Raises MalformedError if a record does not fit the job."""
@@ -184,22 +208,6 @@ class Receipt(BaseModel):
     def write(self, folder: Path) -> None:
         """Add the receipt to a result that is being written."""
         (folder / RECEIPT_FILE).write_text(self.model_dump_json(indent=1) + "\n", encoding="utf-8")
-
-    def _describe_doubts(self) -> list[str]:
-        payroll = self.statement.payroll
-        doubts = describe_job_doubts(
-            self.job_number,
-            self.spec,
-            payroll if self.false_updates else replace(payroll, false_updates=0),
-            self.records,
-            left_out_steps=self.left_out_steps,
-            trusted_record=self.trusted_record,
-        )
-        if payroll.false_updates and not self.false_updates:
-            doubts.append(
-                f"This model has only steps of job {self.job_number} from before its first failed pay period."
-            )
-        return doubts
 
 
 class _SpecVersion(BaseModel):

@@ -11,7 +11,7 @@ from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.submitter import list_predecessors
 from sentinel_market.protocol.rounds import count_steps_by_lease
 from sentinel_market.protocol.verdict import describe_false_updates, is_trusted
-from sentinel_market.submitter.following.doubts import is_start
+from sentinel_market.submitter.following.ancestors import is_start
 from sentinel_market.submitter.results.early_receipt import EarlyReceipt
 from sentinel_market.submitter.results.receipt import RECEIPT_FILE, Receipt, list_signers, read_receipt
 from sentinel_market.submitter.results.statement import Statement
@@ -140,7 +140,8 @@ def _find_contradictions(receipt: Receipt | EarlyReceipt) -> list[str]:
             if (round_.record.job, round_.record.parent) != (receipt.job_id, round_.plan.parent):
                 differences.append(f"record {round_.number} does not follow the record before it")
         counted = receipt.with_proofs(receipt.proofs)
-        if counted.proofs != receipt.proofs or counted.audits != receipt.audits:
+        has_true_counts = counted.audits == receipt.audits and receipt.replays in (counted.replays, None)
+        if counted.proofs != receipt.proofs or not has_true_counts:
             differences.append(f"{RECEIPT_FILE} states other audits than the proofs of its paid updates show")
     except MalformedError as error:
         differences.append(f"{RECEIPT_FILE} is invalid: {error}")
@@ -222,7 +223,7 @@ def _describe_false_updates(chain: ChainClient, job_id: str) -> list[str]:
     job = chain.market.get_job(job_id)
     return [
         f"By the chain, {describe_false_updates(other.payroll.false_updates)} in job {other.number}. "
-        f"Only checkpoints before its record {other.payroll.first_suspect_round} precede all failed pay periods."
+        f"Only checkpoints before its record {other.payroll.first_suspect_round} precede all suspect updates."
         for other in (*list_predecessors(chain, job), job)
         if other.payroll.false_updates
     ]
@@ -231,6 +232,7 @@ def _describe_false_updates(chain: ChainClient, job_id: str) -> list[str]:
 def _describe_statement(receipt: Receipt) -> list[str]:
     sentences = [
         f"By its receipt, job {receipt.job_number} is {receipt.verdict.describe()}.",
+        receipt.count_replays().describe(),
         f"Its books balance. The workers' pay: {receipt.statement.books}.",
     ]
     if receipt.audits is None:

@@ -112,6 +112,10 @@ def test_each_record_counts_once_until_a_week_after_the_end(job: AuditedJob) -> 
     assert job.count(seconds_later=RECENT_SECONDS).overdue == 2
     assert job.count(seconds_later=2 * RECENT_SECONDS) is None
 
+    job.service.jobs.clear()  # After a restart, the page still says what was replayed.
+    assert job.count(seconds_later=2 * RECENT_SECONDS) is None
+    assert job.service.jobs[job.number].ledger.count_replays(99).updates == 2
+
 
 def test_a_job_has_no_tally_while_its_stored_proofs_are_read(job: AuditedJob, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(messages, "MAX_PAGE_MESSAGES", 1)

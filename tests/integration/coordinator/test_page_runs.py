@@ -169,8 +169,10 @@ def test_a_run_is_tainted_unless_a_successor_goes_back_before_the_false_update(
     assert (
         view["summary"]["job"]["state"] == view["job"]["summary"]["state"] == ("tainted" if is_tainted else "finished")
     )
-    (doubt,) = get_json(server, "jobs/1")["doubts"]
-    assert view["job"]["doubts"] == ([f"In the earlier job 1: {doubt}"] if is_tainted else [])
+    assert get_json(server, "jobs")["jobs"][0]["state"] == view["summary"]["job"]["state"]
+    doubts = [doubt.partition(". ")[0] for doubt in view["job"]["doubts"]]
+    inherited = "Job 2: The run has gone on from job 1, in which 1 update failed its replay"
+    assert doubts == ([inherited] if is_tainted else [])
 
 
 def test_a_run_shows_its_model_its_needs_and_its_verifiers_newest_texts(parties: Parties, server: Server) -> None:

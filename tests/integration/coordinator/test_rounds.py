@@ -183,7 +183,9 @@ def test_the_page_counts_the_left_out_steps_of_recorded_rounds_once(parties: Par
     server.post(replicas.verifier, replicas.job.round_message(recorded, left_out=(1,), flagged=(1,)))
     server.post(replicas.verifier, replicas.job.round_message(replace(recorded, last=True), left_out=(0, 1)))
 
-    view = get_json(server, f"jobs/{replicas.job.read().number}")
+    number = replicas.job.read().number
+    wait_until(lambda: get_json(server, f"jobs/{number}")["left_out_steps"])
+    view = get_json(server, f"jobs/{number}")
 
-    assert view["doubts"] == [f"The verifier left {LOCAL_STEPS} recorded steps out of the model."]
+    assert view["doubts"] == [f"Job {number}: The verifier left {LOCAL_STEPS} recorded steps out of the model."]
     assert view["rounds"][0]["outcomes"] == {"0": "merged", "1": "left_out"}

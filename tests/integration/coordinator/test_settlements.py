@@ -156,7 +156,7 @@ def test_a_job_with_a_false_update_is_shown_as_tainted(ended: EndedJob) -> None:
 
     assert view["summary"]["state"] == view["verdict"]["state"] == "tainted"
     (doubt,) = view["doubts"]
-    assert doubt.startswith("1 recorded update failed its replay")
+    assert doubt.startswith(f"Job {view['summary']['number']}: 1 update failed its replay")
     assert doubt.endswith("the one that the job started from.")
 
 

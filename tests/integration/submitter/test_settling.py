@@ -15,7 +15,9 @@ from sentinel_market.engine.models.layout import get_parameter_specs
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.engine.steps.stage import StageLayout
 from sentinel_market.protocol.messages import Message, RoundMessage, UpdateMessage, ValidationLossMessage, sign_message
+from sentinel_market.protocol.rounds import plan_round
 from sentinel_market.protocol.settlement import Outcome
+from sentinel_market.protocol.signing import derive_key
 from sentinel_market.protocol.status import State, Status
 from sentinel_market.protocol.successor import derive_successor
 from sentinel_market.submitter import Client, JobHandle, JobProgress, NoSuccessError, Options, Quote
@@ -24,6 +26,7 @@ from sentinel_market.submitter.results.verify import verify_result
 from sentinel_market.submitter.tune import train_on_network
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.terminal import Terminal
+from sentinel_market.verification.proofs import make_proof
 from testbed.jobs_on_chain import accept_job, make_report, release_all, settle, slash
 from tests.integration.submitter.test_client import FUNDS, TUNE, Submitter, sentinel
 from tests.integration.submitter.test_client import sam as sam  # noqa: PLC0414
@@ -33,9 +36,10 @@ from tests.unit.train.output.test_folder import forge_record
 
 pytestmark = pytest.mark.chain
 FOLDER = Path("model")
+AUDIT_KEY = derive_key(b"secret", "test")
 PASSED, FAILED, _, DAMAGED = Outcome
 JOB: dict[str, Any] = {"steps": 4, "replicas": 2, "local_steps": 1, "keep_history": True}
-FALSE_UPDATE = "1 recorded update failed its replay"
+FALSE_UPDATE = "1 update failed its replay"
 
 
 class EndedJob:
@@ -44,6 +48,8 @@ class EndedJob:
     Args:
         losses: The validation losses after 0, 1, 2 and more steps. With fewer than five, the job ends early.
         left_out: The steps that the loss check has left out.
+        proven: The steps whose replay the verifier proves.
+        lost_flags: The count in the message of the last round.
     """
 
     def __init__(
@@ -53,6 +59,8 @@ class EndedJob:
         *,
         losses: tuple[int, ...] = (9, 5, 6, 7, 8),
         left_out: tuple[int, ...] = (),
+        proven: tuple[int, ...] = (),
+        lost_flags: int = 0,
     ) -> None:
         self.sam = sam
         self.handle = handle
@@ -62,6 +70,7 @@ class EndedJob:
         accept_job(self.id, sam.verifier)
         self.lease = self.worker.chain.market.claim_slot(self.id, 0, self.worker.account)
         layout = StageLayout(spec.model, 0, 1, get_parameter_specs(spec.model, 0, 1))
+        previous = None
         last_step = min(spec.training.steps, len(losses) - 1)
         for steps in range(last_step + 1):
             state = Checkpoint.initial(layout, seed=10 * handle.number + steps)
@@ -72,10 +81,13 @@ class EndedJob:
             if not steps:
                 changes["work"] = ()
             record = make_lone_record(sam.market.job(self.id), self.lease, min(steps, 1), **changes)
-            if steps in left_out:
-                update = self._publish_update(cursor=steps - 1)
+            if steps in proven:
+                run = plan_round(self.id, spec, previous, previous.digest()).replicas[0].run
+                update = self._prove_update(run, cursor=steps - 1)
                 record = replace(record, work=(replace(record.work[0], newest_update=update),))
-            self.publish(RoundMessage(job=self.id, record=record, left_out=(0,) if steps in left_out else ()))
+            notes = {"left_out": (0,) if steps in left_out else (), "lost_flags": lost_flags if record.last else 0}
+            self.publish(RoundMessage(job=self.id, record=record, **notes))
+            previous = record
             sam.verifier.chain.market.close_round(record)
             self.publish(ValidationLossMessage(job=self.id, checkpoint=checkpoint, steps=steps, loss=losses[steps]))
         self._num_settled = 0
@@ -84,23 +96,23 @@ class EndedJob:
         with self.sam.market.connect(self.sam.verifier) as client:
             client.post_message(self.id, sign_message(self.sam.verifier.key, message).envelope)
 
-    def _publish_update(self, *, cursor: int) -> str:
-        """Post the worker's update, from which the page learns its replica. Return its digest."""
-        with self.sam.market.connect(self.worker) as client:
-            update = UpdateMessage(
-                job=self.id,
-                worker=self.lease,
-                run=self.id,
-                replica=0,
-                cursor=cursor,
-                previous=self.id,
-                claim=CLAIM,
-                blob=client.put_blob(self.id, b"update"),
-                loss=1,
-                compute_ms=1,
-            )
-            signed = sign_message(self.worker.key, update)
-            client.post_message(self.id, signed.envelope)
+    def _prove_update(self, run: str, *, cursor: int) -> str:
+        """Post the proof of the replay of a worker's update, and return the update's digest."""
+        update = UpdateMessage(
+            job=self.id,
+            worker=self.lease,
+            run=run,
+            replica=0,
+            cursor=cursor,
+            previous=self.id,
+            claim=CLAIM,
+            blob=self.id,
+            loss=1,
+            compute_ms=1,
+            audit_key=AUDIT_KEY.address,
+        )
+        signed = sign_message(self.worker.key, update)
+        self.publish(make_proof(self.sam.verifier.account, signed, AUDIT_KEY))
         return signed.digest
 
     def set_status(self, state: State, reason: str = "") -> None:
@@ -200,12 +212,12 @@ def test_a_job_with_a_false_update_is_nowhere_a_plain_success(sam: Submitter, mo
     for method, result in (("quote", quote), ("require_startable", None), ("post", handle)):
         monkeypatch.setattr(Client, method, Mock(return_value=result))
 
-    tuned = sentinel(*TUNE)
+    tuned = sentinel(*TUNE, code=4)
 
     sam.market.wait_until(lambda: "left 2 recorded steps out" in run_job_command("show"), timeout=30)
     texts = {
         "tune": tuned,
-        "watch": run_job_command("watch"),
+        "watch": run_job_command("watch", exit_code=4),
         "watch --once": run_job_command("watch", "--once"),
         "show": run_job_command("show"),
         "pull": run_job_command("pull", "pulled"),
@@ -224,8 +236,8 @@ def test_a_job_with_a_false_update_is_nowhere_a_plain_success(sam: Submitter, mo
     assert handle.fetch_checkpoint().start.steps == 4
 
     trusted = " ".join(handle.result("trusted", record=3).warnings)
-    assert "from before its first failed pay period" in trusted
-    assert "may hold more false updates" not in trusted
+    assert "from before the first suspect update" in trusted
+    assert "may hold false updates" not in trusted
     assert "left" not in trusted
     assert "NOT CHECKED: that its verifier" in " ".join(verify_result(Path("trusted"), sam.market.chain).sentences)
 
@@ -321,7 +333,7 @@ def test_a_pool_whose_steps_were_all_recorded_goes_on_from_before_the_false_ones
     second = EndedJob(sam, pool.post_successor(plan, wait=False))
     release_all(second.id, sam.verifier)
     warnings = " ".join(second.handle.result(FOLDER).warnings)
-    assert "only steps of job 1 from before its first failed pay period" in warnings
+    assert "Job 1: This model has only steps from before the first suspect update" in warnings
     assert second.handle.history().verdict.state == read_receipt(FOLDER).verdict.state == "success"
     assert "tainted" not in run_job_command("show", job=2)
 
@@ -344,10 +356,13 @@ def test_a_successor_that_goes_on_after_a_false_update_is_tainted_too(sam: Submi
 
     card = (FOLDER / "README.md").read_text()
     verified = words(sentinel("model", "verify", str(FOLDER), "--chain"))
-    for text in (pulled, card, verified, run_job_command("watch", job=2), run_job_command("show", job=2)):
+    for text in (pulled, card, verified, run_job_command("watch", job=2, exit_code=4), run_job_command("show", job=2)):
         assert f"finished but tainted, because {FALSE_UPDATE} earlier in its run" in text
         assert "a success" not in text
         assert "job pull 1 FOLDER --record 5`" in text or "`sentinel job show 1` names" in text
+
+    assert [job["state"] for job in json.loads(sentinel("job", "list", "--json"))] == ["tainted", "tainted"]
+    assert second.handle.fetch_checkpoint().start.false_updates == read_record(FOLDER).end.false_updates == 1
 
     read_receipt(FOLDER).model_copy(update={"predecessors": ()}).write(FOLDER)
     forge_record(FOLDER)

@@ -7,9 +7,10 @@ from unittest.mock import Mock
 import pytest
 
 from sentinel_market.protocol.job import JobSpec, VerificationSection
-from sentinel_market.protocol.market import LeaseId, RoundRecord, Work
-from sentinel_market.protocol.messages import ClaimDigests, Signed, UpdateMessage, sign_message
+from sentinel_market.protocol.market import NO_UPDATE, LeaseId, RoundRecord, Work
+from sentinel_market.protocol.messages import ClaimDigests, RoundMessage, Signed, UpdateMessage, sign_message
 from sentinel_market.protocol.signing import derive_key
+from sentinel_market.protocol.verdict import Replays
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.verification.ledger import (
     AuditLedger,
@@ -63,6 +64,9 @@ class Books:
         self.ledger.add_record(record)
         return record
 
+    def explain(self, number: int, **fields: Any) -> None:
+        self.ledger.add_round_message(number, RoundMessage(job=JOB, record=make_record((WORKER,), (0,)), **fields))
+
     def prove(self, *cursors: int, key: Any = AUDIT_KEY, **changes: Any) -> None:
         for cursor in cursors:
             proof = make_proof(VERIFIER, sign_update(cursor, **changes), key)
@@ -105,6 +109,7 @@ def test_a_proof_counts_once_and_only_for_its_own_update() -> None:
 
     assert books.tally().describe().endswith("has proven 1 of 2 owed audits, with 1 overdue.")
     assert books.ledger.count_replayed_steps() == 10
+    assert books.ledger.count_replays(2) == Replays(updates=2, replayed=1, supplied=0)
     assert books.ledger.is_recorded(sign_update(10))
     assert not books.ledger.is_recorded(sign_update(20))
 
@@ -115,11 +120,41 @@ def test_a_cheats_update_is_unaudited_unless_it_is_proven_or_left_out() -> None:
     for _ in range(4):
         books.pay(10)
     books.prove(0)
+    books.explain(4, left_out=(0,))
 
-    (unaudited,) = books.ledger.find_unaudited({WORKER: WORKER_KEY.address}, {4: (0,)}, num_records=5)
+    (unaudited,) = books.ledger.find_unaudited({WORKER: WORKER_KEY.address}, num_records=5)
     assert (unaudited.steps, unaudited.record) == (((0, 10), (0, 30)), 2)
-    assert books.ledger.find_unaudited({WORKER: WORKER_KEY.address}, {}, num_records=2) == []
-    assert books.ledger.find_unaudited({}, {}, num_records=5) == []
+    assert books.ledger.find_unaudited({WORKER: WORKER_KEY.address}, num_records=2) == []
+    assert books.ledger.find_unaudited({}, num_records=5) == []
+
+
+def test_left_out_steps_count_up_to_a_record_and_lost_flags_never_fall() -> None:
+    books = Books()
+    for steps in (3, 5, 7):
+        books.pay(steps)
+    books.explain(2, left_out=(0, 0, 9), lost_flags=4)
+    books.explain(3, left_out=(0,), lost_flags=1)
+
+    assert [books.ledger.count_left_out_steps(record) for record in (1, 2, 3)] == [0, 5, 12]
+    assert books.ledger.lost_flags == 4
+
+
+@pytest.mark.parametrize(("audit", "version", "supplied"), [("all", 42, 1), ("all", 41, 0), ("sample", 42, 0)], ids=str)
+def test_a_supplied_update_is_counted_apart_and_is_neither_owed_nor_unaudited(
+    audit: str, version: int, supplied: int
+) -> None:
+    books = Books(audit=audit)
+    books.ledger = AuditLedger(replace(books.spec, version=version))
+    books.ledger.add_record(make_record((WORKER,), (0,)))
+    books.pay(10)
+    books.prove(0)
+    missing = Work(slot=0, lease=1, steps=10, newest_update=NO_UPDATE)
+    books.ledger.add_record(replace(make_record((WORKER,), (20,)), work=(missing,)))
+
+    assert books.ledger.count_replays(3) == Replays(updates=1, replayed=1, supplied=supplied)
+    assert books.ledger.count_replays(1) == Replays(updates=0, replayed=0, supplied=0)
+    assert books.tally().overdue == 0
+    assert bool(books.ledger.find_unaudited({WORKER: WORKER_KEY.address}, num_records=3)) == (not supplied)
 
 
 def test_with_all_an_update_without_a_gradient_is_exempt() -> None:

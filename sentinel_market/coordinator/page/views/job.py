@@ -32,11 +32,12 @@ from sentinel_market.protocol.market import Job, Lease, LeaseId, RoundRecord, Te
 from sentinel_market.protocol.messages import RoundMessage
 from sentinel_market.protocol.pool import Pool
 from sentinel_market.protocol.status import Status
-from sentinel_market.protocol.verdict import Verdict
+from sentinel_market.protocol.verdict import Replays, TrustedCheckpoint, Verdict
 from sentinel_market.protocol.waits import Wait, warn_of_deadline
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.text import format_count
 from sentinel_market.verification.ledger import AuditTally
+from sentinel_market.verification.report import JobReport
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,8 +45,8 @@ class JobSummary:
     """A job in a list. `name` and `model` are empty without the job file. `spent` includes all fees.
 
     `state` is "unaccepted", "waiting", "training", "stalled", "closing" or "settling". In the end it is "finished"
-    for a success, "tainted" with a false update in the model, "ended" before the last step, "damaged", or "failed" if
-    too little pay was released.
+    for a success, "tainted" after a failed replay, "ended" before the last step, "untrained", "damaged", or "failed"
+    if too little pay was released.
     """
 
     number: int
@@ -112,9 +113,13 @@ class JobDetailView:
         submitter: The account that has paid. In an open run, that is the contract of the pool.
         pool: The number and the organizer of that pool.
         waits_for: The reason for a wait, a stall or an early end, or "".
+        outcome: The verdict and the count of replays, in the sentences that the commands print.
         doubts: Sentences on the model's false updates and on the steps that were left out of it.
-        left_out_steps: The recorded steps that the merge has left out. `sentinel job show` reads them.
-        best_steps: The steps of the best checkpoint. In a distrusted model, it must precede all failed pay periods.
+        left_out_steps: The recorded steps that the merge has left out.
+        lost_flags: The flags that the verifier has dropped without a replay.
+        replays: The recorded updates, and how many were replayed. It is None until they are counted.
+        trusted: In a tainted job, the last kept checkpoint before the first suspect update.
+        best_steps: The steps of the best checkpoint that precedes all suspect updates.
         pay: The workers' held, released, frozen, burnt and returned pay.
         late_pay: Why the oldest held pay is late, or "".
         unruled_reports: The number of reports without a ruling.
@@ -136,7 +141,7 @@ class JobDetailView:
         tokens_per_second: The throughput of the last few rounds, over all replicas.
         throughput: Pairs of a round's last step and its tokens per second.
         tally: The verifier's owed and proven audits. It is None from a week after the job's end.
-        replayed_steps: The recorded steps with a proof of their replay, summed over the stages. None without `tally`.
+        replayed_steps: The recorded steps with a proof of their replay, summed over the stages. None without `replays`.
         rounds: The newest rounds, oldest first.
         pull_command: The shell command that downloads the model.
         names: The display names from the machines' listings, by account.
@@ -148,8 +153,12 @@ class JobDetailView:
     verifier: str
     waits_for: str
     verdict: Verdict
+    outcome: str
     doubts: list[str]
     left_out_steps: int
+    lost_flags: int
+    replays: Replays | None
+    trusted: TrustedCheckpoint | None
     best_steps: int | None
     pay: dict[str, PayView]
     late_pay: str
@@ -200,10 +209,7 @@ class FeedProgress:
 
     record: RoundRecord | None
     wait: Wait
-    verdict: Verdict
-    doubts: list[str]
-    left_out_steps: int
-    best_steps: int | None
+    report: JobReport
     late_pay: str
     slot_times: dict[int, tuple[int, int]]
     training_curve: Sequence[tuple[int, float]]
@@ -258,7 +264,8 @@ def build_job_view(
         pool: The pool that has paid for the job, if any.
         worker: The worker whose metrics the visitor has asked for, if any.
     """
-    summary = summarize_job(job, spec, progress.wait, verdict=progress.verdict, fee_bps=fee_bps)
+    report = progress.report
+    summary = summarize_job(job, spec, progress.wait, verdict=report.verdict, fee_bps=fee_bps)
     explained = match_messages(progress.rounds, progress.messages)
     throughput, tokens_per_second = ([], None) if spec is None else measure_throughput(spec, progress.rounds)
     seconds_left = None
@@ -286,10 +293,14 @@ def build_job_view(
         pool=(pool.number, pool.organizer) if pool else None,
         verifier=job.terms.verifier,
         waits_for=progress.wait.text or "",
-        verdict=progress.verdict,
-        doubts=progress.doubts,
-        left_out_steps=progress.left_out_steps,
-        best_steps=progress.best_steps,
+        verdict=report.verdict,
+        outcome=report.describe_outcome(),
+        doubts=report.describe_doubts(),
+        left_out_steps=report.left_out_steps,
+        lost_flags=report.lost_flags,
+        replays=report.replays,
+        trusted=report.trusted if report.own_false_updates else None,
+        best_steps=report.best_steps,
         pay=pay,
         late_pay=progress.late_pay,
         unruled_reports=progress.audits.unruled_reports if progress.audits else 0,

@@ -27,7 +27,7 @@ Outcome = Literal["merged", "audited", "flagged", "left_out", "missing", "late",
 - audited: The verifier has proven that it has replayed the update.
 - flagged: The EMA check flagged its replica, and no audit has failed.
 - left_out: The merge did without it, because it raised the loss, or because its replica was struck.
-- missing: Its steps count, but it has delivered no update for them.
+- missing: Its steps count, but it has delivered no true update. Under `--audit all`, the verifier supplies one.
 - late: Some stage of its replica had not delivered when the round ended.
 - voided: Another stage of its replica was rejected.
 - rejected, slashed: The record drops its worker as faulty, or the update has failed its replay after the record.

@@ -1,12 +1,14 @@
 """The organizer's choices for a successor, and the books of a run with several jobs."""
 
 from dataclasses import fields, replace
+from functools import partial
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
 from sentinel_market.cli.pool import find_newest_job
+from sentinel_market.protocol.verdict import Replays
 from sentinel_market.submitter.following.books import Books, sum_books
 from sentinel_market.submitter.pools import successor
 from sentinel_market.submitter.results import verify
@@ -88,6 +90,7 @@ def test_a_receipt_cannot_hide_an_earlier_job_that_has_failed(monkeypatch: pytes
     earlier = Mock(job_number=1, steps=steps, statement=stated, audits=None)
     receipt = Mock(predecessors=[earlier], records=(), statement=actual, audits=None, warnings=tuple)
     receipt.spec.start.steps = 4
+    earlier.count_replays = receipt.count_replays = partial(Replays, updates=4, replayed=0, supplied=0)
     for name in ("find_changes", "differences_from_receipt", "differences_from_chain"):
         monkeypatch.setattr(verify, name, lambda *_: [])
     monkeypatch.setattr(verify, "_describe_false_updates", lambda *_: [])
