@@ -8,6 +8,7 @@ of an honest replica passes at the end of the next round.
 
 import argparse
 import copy
+import random
 import sys
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -35,7 +36,7 @@ from sentinel_market.engine.values.codecs.boundaries import get_codec
 from sentinel_market.engine.values.codecs.gradients import quantize_gradient
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.verification import strikes
-from sentinel_market.verification.strikes import BoundaryTensors, Learner, Members, StrikeCheck
+from sentinel_market.verification.strikes import BoundaryTensors, Learner, Members, StrikeCheck, choose_microbatches
 from testbed.corpus import ByteCorpus, python_sources, small_llama
 from testbed.workloads import Workload, commands_workload, make_training_config, tiny_base
 
@@ -252,7 +253,7 @@ class Job:
         """Run a step's passes, and return the microbatch that the check reads."""
         [rows] = batch.microbatches
         count = MICROBATCHES if len(rows.tokens) == MICROBATCHES else 1  # The demo has one microbatch in a step.
-        [chosen] = self.check.choose_microbatches(count)
+        [chosen] = choose_microbatches(count, random.SystemRandom())
         read: dict[Direction, list[Tensor]] = {"forward": [], "backward": []}
 
         def send(stage: int, direction: Direction, tensor: Tensor) -> Tensor:

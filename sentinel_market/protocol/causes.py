@@ -14,8 +14,9 @@ class Trigger(StrEnum):
         EMA_CHECK: The EMA check flagged the step as an outlier.
         RULE: The step broke a rule that every honest step follows.
         RANDOM_AUDIT: A pay period has kept the update.
-        LEFT_OUT: The merge left the update out, and no other update raised the loss as much.
+        LEFT_OUT: The merge left the update out, because it raised the loss.
         FOLLOW_UP: A stage has reported NaN or Inf, which a neighbour's false tensor can cause.
+        UNCHECKED: The verifier has missed the tensors of a step, which the EMA check has therefore not seen.
     """
 
     EMA_CHECK = "EMA check"
@@ -23,6 +24,7 @@ class Trigger(StrEnum):
     RANDOM_AUDIT = "random audit"
     LEFT_OUT = "left out"
     FOLLOW_UP = "follow-up"
+    UNCHECKED = "unchecked"
 
 
 class Cause(StrEnum):

@@ -20,6 +20,8 @@ MAX_PROVEN_SECONDS: Final = 3600
 """With `--audit all`, pay whose updates have passed their replays is settled at this age at the latest."""
 OPEN_PERIODS_PER_SLOT: Final = 4
 """With this many open pay periods for each slot, the verifier turns new accounts away."""
+SPARE_FLAGS: Final = 4
+"""The verifier's queue holds a flag for each replica, and this many more."""
 
 
 class Outcome(IntEnum):

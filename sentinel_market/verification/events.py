@@ -35,6 +35,7 @@ _SENTENCES: Final[dict[str, str]] = {
     Trigger.RANDOM_AUDIT: "Worker {account} was drawn for a random audit",
     Trigger.LEFT_OUT: "Worker {account} was audited because its update raised the loss",
     Trigger.FOLLOW_UP: "Worker {account} was audited after a report of NaN or Inf",
+    Trigger.UNCHECKED: "Worker {account} was audited because the EMA check had missed a step",
     "finding": "The verifier refused the result of worker {account}",
     # A case: the report, and each outcome of a ruling
     "report": "Verifier {account} signed a report against worker {worker}",

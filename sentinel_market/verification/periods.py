@@ -58,17 +58,19 @@ class PayPeriod(JsonModel):
 
     Attributes:
         opened_at: The block time at which the verifier has read the period's first record.
-        first_merged_round: As in `Settlement`.
+        first_merged_round: As in `Settlement`. Only a failed period needs it.
         is_forfeited: Whether the account has delivered no update for these steps, which are then never drawn or
             released.
+        passed_after: If the period's pass has had to wait for flags, the job's records at that time. Otherwise 0.
     """
 
     account: str
     steps: int
     kept: RecordedUpdate
     opened_at: int
-    first_merged_round: int
+    first_merged_round: int = 0
     is_forfeited: bool = False
+    passed_after: int = 0
 
 
 class UnprovenUpdates(JsonModel):
@@ -123,7 +125,7 @@ def add_update(
     delivering = [account for stage, account in enumerate(update.accounts) if stage not in update.missing]
     for account, num_stages in Counter(delivering).items():
         steps = num_stages * update.steps
-        empty = PayPeriod(account=account, steps=0, kept=update, opened_at=time, first_merged_round=0)
+        empty = PayPeriod(account=account, steps=0, kept=update, opened_at=time)
         period = periods.get(account, empty)
         is_kept = replaces_kept(secret, record, update.replica, new_steps=steps, earlier_steps=period.steps)
         result[account] = PayPeriod(
@@ -131,7 +133,6 @@ def add_update(
             steps=period.steps + steps,
             kept=update if is_kept else period.kept,
             opened_at=period.opened_at,
-            first_merged_round=period.first_merged_round or update.merged_round,
         )
     return result
 
@@ -179,7 +180,7 @@ class Queue(Enum):
     """The three kinds of replay that share a verifier's time. In a tie, the earlier kind goes first.
 
     Attributes:
-        FLAG: A struck replica, or a suspicious update of the newest record.
+        FLAG: A struck replica, or a suspicious update.
         LONGEST: The open period with the most steps. So no crowd of short periods can shield a cheat.
         SHORTEST: The due period with the fewest steps. So such a crowd is settled fast, and keeps nobody out.
     """

@@ -9,6 +9,7 @@ import copy
 import io
 import math
 import pickle
+import random
 import secrets
 import sys
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -39,6 +40,9 @@ WARMUP_STEPS: Final = 9
 
 MAX_STRIKES: Final = 3
 """A worker with this many strikes is struck out. A worker gets at most one strike in a step."""
+
+SUSPICIOUS_STRIKES: Final = 2
+"""A replica that gets this many strikes in one round is merged, and then replayed."""
 
 FORGIVE_AFTER: Final = 16
 """A worker loses one strike after this many steps in a row without a flag."""
@@ -128,6 +132,11 @@ def _read_parameter(parameter: ParameterSpec | Tensor, weights: Tensor) -> Tenso
     return parameter if isinstance(parameter, Tensor) else parameter.view(weights)
 
 
+def choose_microbatches(count: int, generator: random.Random) -> list[int]:
+    """Return the ascending indices of the microbatches to read, of a step that has `count`. Keep them secret."""
+    return sorted(generator.sample(range(count), math.ceil(count / _MICROBATCHES_PER_READ)))
+
+
 def _make_detector() -> Detector:
     return Detector(metrics=METRICS, warmup=WARMUP_STEPS, window=_WINDOW, max_strikes=sys.maxsize, history_size=0)
 
@@ -150,11 +159,20 @@ class _Replica:
 
     Attributes:
         strike_outs: The members with which this replica or its predecessors were struck out since their last merge.
+        outliers: The flag behind each strike of this round, by cursor and stage.
+        has_missed_steps: Whether the check has lacked the tensors of a step in this round.
     """
 
     detector: Detector = field(default_factory=_make_detector)
     strike_outs: list[Members] = field(default_factory=list)
     curves: Curves = field(default_factory=lambda: Curves(METRICS))
+    outliers: dict[tuple[int, int], Outlier] = field(default_factory=dict)
+    has_missed_steps: bool = False
+
+    def begin_round(self) -> None:
+        self.curves.begin_round()
+        self.outliers.clear()
+        self.has_missed_steps = False
 
 
 @dataclass
@@ -221,16 +239,12 @@ class StrikeCheck:
         for members in replicas:
             is_intact = members in merged and members in self._replicas
             current[members] = self._replicas[members] if is_intact else self._inherit(members, donors)
-            current[members].curves.begin_round()
+            current[members].begin_round()
         # Some former replicas are kept, for the workers that wait for a neighbour and for a second call.
         former = sorted(
             (members for members in self._replicas if members not in current), key=lambda m: m not in merged
         )
         self._replicas = current | {members: self._replicas[members] for members in former[: self._num_replicas]}
-
-    def choose_microbatches(self, count: int) -> list[int]:
-        """Return the ascending indices of the microbatches to read, of a step that has `count`. Keep them secret."""
-        return sorted(secrets.SystemRandom().sample(range(count), math.ceil(count / _MICROBATCHES_PER_READ)))
 
     def observe(self, members: Members, cursor: int, tensors: BoundaryTensors, last_weights: Tensor) -> Outlier | None:
         """Check one microbatch of a counted step, and count a strike against the sender of the first outlier.
@@ -253,6 +267,7 @@ class StrikeCheck:
                 outlier = Outlier(observation.stage, *replica.curves.explain_flag(tensor, observation))
                 self._strikes[worker.slot] = strikes or _Strikes(worker, outlier)
                 self._strikes[worker.slot].add_flag(cursor, outlier)
+                replica.outliers[cursor, observation.stage] = outlier
             elif strikes and observation.status != "tainted":
                 strikes.add_pass(cursor)
 
@@ -262,6 +277,20 @@ class StrikeCheck:
                     replica.strike_outs = [*replica.strike_outs, members][-_MAX_STRIKE_OUTS:]
                 return strikes.outlier
         return None
+
+    def miss_step(self, members: Members) -> None:
+        """Note that a counted step of a replica could not be checked, because its tensors are gone."""
+        self._replicas[members].has_missed_steps = True
+
+    def has_missed_steps(self, members: Members) -> bool:
+        """Return whether `miss_step` was called for a replica in this round."""
+        return self._replicas[members].has_missed_steps
+
+    def list_outliers(self, members: Members) -> list[Outlier]:
+        """Return each stage's newest flag of this round, or nothing if the replica has too few strikes for a replay."""
+        outliers = self._replicas[members].outliers
+        newest = {outlier.stage: outlier for outlier in outliers.values()}
+        return list(newest.values()) if len(outliers) >= SUSPICIOUS_STRIKES else []
 
     def make_learner(self) -> Learner:
         """Return a learner for one replay."""

@@ -263,10 +263,10 @@ class VerifierMachine:
 
     def _settle(self, job_id: str, settlements: Sequence[Settlement]) -> Any:
         market = self._job.party.chain.market
-        periods = [self._store._saved.closed[item.number] for item in settlements]
+        periods = [self._store._saved.closed.get(item.number) for item in settlements]
         with ExitStack() as stack:
             stack.enter_context(self._kill_point("settlement"))
-            if any(period.is_forfeited for period in periods):
+            if any(period and period.is_forfeited for period in periods):
                 stack.enter_context(self._kill_point("burn"))
             receipt = market.settle(job_id, settlements)
             self.settlements += [
@@ -277,7 +277,7 @@ class VerifierMachine:
                     passed={**self.passed},
                     num_records=len(self._job.records),
                     replayed=frozenset(self.replayed),
-                    forfeited=period.kept if period.is_forfeited else None,
+                    forfeited=period.kept if period and period.is_forfeited else None,
                 )
                 for item, period in zip(settlements, periods, strict=True)
                 if not market.get_position(job_id, item.worker).slashed

@@ -5,9 +5,10 @@
 | `auditor` | chooses the next replays, runs them in the background, and acts on their results |
 | `period_store` | keeps the pay periods on the disk; `sentinel_market.verification.periods` has their rules |
 | `settlements` | sends the decided periods to the chain |
-| `flags` | chooses the suspicious updates of the newest record |
+| `flags` | queues the suspicious updates for their replays |
 | `damage` | decides whether the job itself is at fault when most steps are left out |
 | `ema` | keeps the EMA checks from round to round |
+| `sampler` | fetches the tensors for the EMA check, also while the loop is busy |
 | `spool` | keeps a round's blobs, and the inputs of later replays, on the disk |
 | `replays` | rebuilds a recorded update from the disk, and replays the update in turns with the loop |
 | `replica` | replays a replica, and finds the replica's false output |

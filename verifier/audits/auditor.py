@@ -6,7 +6,10 @@
    A failure freezes all held pay of the blamed account, and gives a *report* that asks the court to slash.
 4. The next record drops that account's worker (`findings`).
 
-A replica that strikes have stopped is always replayed (`add_strike_out`), and a failure then leads to step 3 too.
+A replica that strikes have stopped is always replayed (`add_strike_out`), and other suspicious updates wait in a queue
+(`add_flags`). The passes of their accounts wait for these replays, and a failure leads to step 3 too.
+
+A failure also *taints* the model, from the first record that has merged an update of the blamed account without a pass.
 
 Whatever goes wrong here, the pay only stays held.
 """
@@ -48,11 +51,12 @@ from sentinel_market.verification.periods import (
     list_due,
 )
 from sentinel_market.verification.strikes import Learner
+from sentinel_market.verification.update_check import UpdateResult
 from verifier.audits.damage import DamageCheck
 from verifier.audits.ema import EmaChecks
-from verifier.audits.flags import choose_flags
+from verifier.audits.flags import list_flags
 from verifier.audits.period_store import PeriodStore, StrikeOut
-from verifier.audits.replays import Audit, keep_inputs, read_stored_replica, replay_local_steps
+from verifier.audits.replays import Audit, read_stored_replica, replay_local_steps
 from verifier.audits.replica import Replayer, SignedReplica
 from verifier.audits.settlements import Settler
 from verifier.checkpoints.manager import CheckpointManager
@@ -113,7 +117,7 @@ class Auditor:
         self._periods = PeriodStore(session, checkpoints)
         self._settler = Settler(session.participant, session.feed)
         self._damage = DamageCheck(session, checkpoints)
-        self._flags: list[Audit] = []
+        self._ema_results: dict[str, list[UpdateResult]] = {}  # Those of the flags, which a pass adds to the baselines.
         self._shares = TimeShares()
         # The main device comes last, because it also checks and merges the updates.
         self._devices = [*context.spare_devices, context.main_device]
@@ -131,11 +135,7 @@ class Auditor:
         if rounds:
             for recorded in rounds:
                 self._damage.add_round(recorded)
-                if recorded.updates and not self._session.spec.audits_every_step:
-                    self._flags = choose_flags(recorded, self._ema_checks.flagged_updates, self.findings)
-            for flag in self._flags:
-                keep_inputs(self._session, flag.update.digest, self._checkpoints)
-            self._periods.add_rounds(rounds, job, flagged=self._list_flagged())
+            self._periods.add_rounds(rounds, job)
         self._periods.add_late_failures()
         self._periods.forget_settled(job)
         self.turned_away &= job.holders.keys()
@@ -147,6 +147,23 @@ class Auditor:
     def add_strike_out(self, update: RecordedUpdate, suspicion: Suspicion) -> None:
         """Keep a struck replica for a replay after the next record. Call this before that record is published."""
         self._periods.add_strike_out(StrikeOut(update=update, **vars(suspicion)))
+
+    def add_flags(self, updates: Sequence[RecordedUpdate], left_out: Sequence[int]) -> int:
+        """Queue the suspicious ones among a round's paid updates. Call this before the record is published.
+
+        Args:
+            left_out: As in `list_flags`.
+
+        Returns:
+            The job's `RoundMessage.lost_flags`.
+        """
+        if self._session.spec.audits_every_step:
+            return 0
+        running = [replay.audit.update for replay in self._replays.values()]
+        num_lost = self._periods.add_flags(list_flags(updates, left_out, self._ema_checks), running=running)
+        results, kept = self._ema_results | self._ema_checks.flagged_updates, self.list_kept_updates()
+        self._ema_results = {digest: result for digest, result in results.items() if digest in kept}
+        return num_lost
 
     def add_fault(self, lease: Lease, replica: int, fault: StageFault) -> None:
         """Accuse a worker whose step a round has refused. A failed replay casts doubt on the account's merged steps."""
@@ -181,8 +198,7 @@ class Auditor:
 
     def _list_flagged(self) -> list[RecordedUpdate]:
         """Return the updates that are kept for a replay, besides those of the `PeriodStore`."""
-        audits = [*self._flags, *(replay.audit for replay in self._replays.values())]
-        return [*self._damage.suspects, *(audit.update for audit in audits)]
+        return [*self._damage.suspects, *(replay.audit.update for replay in self._replays.values())]
 
     def is_idle(self, job: Job) -> bool:
         """Return whether nothing is left to replay or to settle, until a record or the passing of time changes that."""
@@ -226,15 +242,13 @@ class Auditor:
         """Return whether a replay runs, or a period, a flag or a suspect of damage waits for one."""
         has_closed_periods = any(period.kept not in self._given_up for period in self._periods.undecided.values())
         has_periods = has_closed_periods or bool(self._list_due(job))
-        has_flags = bool(self._flags) or any(flag.update not in self._given_up for flag in self._list_strike_outs(job))
+        has_flags = any(flag.update not in self._given_up for flag in self._list_flags(job))
         return has_periods or has_flags or bool(self._replays) or self.is_deciding_damage
 
-    def _list_strike_outs(self, job: Job) -> list[Audit]:
-        """Return the audits of the struck replicas whose rounds are over."""
-        strike_outs = self._periods.strike_outs
-        return [
-            Audit(item.update, item.trigger) for item in strike_outs if item.update.round <= job.rounds or job.has_ended
-        ]
+    def _list_flags(self, job: Job) -> list[Audit]:
+        """Return the audits of the struck replicas whose rounds are over, and then those of the other flags."""
+        struck = [item for item in self._periods.strike_outs if item.update.round <= job.rounds or job.has_ended]
+        return [Audit(item.update, item.trigger) for item in struck] + self._periods.flags
 
     def _find_strike_out(self, update: RecordedUpdate) -> StrikeOut | None:
         return next((item for item in self._periods.strike_outs if item.update == update), None)
@@ -254,9 +268,7 @@ class Auditor:
             return
         audit, queue = choice
         # Any replay of a flagged update uses up its flag.
-        flags = (*self._list_strike_outs(job), *self._flags)
-        audit = next((flag for flag in flags if flag.update == audit.update), audit)
-        self._flags = [flag for flag in self._flags if flag.update != audit.update]
+        audit = next((flag for flag in self._list_flags(job) if flag.update == audit.update), audit)
         self._periods.close(audit.update)
         with self._handling_errors(audit.update):
             replica = read_stored_replica(self._context, audit.update.digest)
@@ -280,7 +292,7 @@ class Auditor:
 
         periods = find_next_periods(self.open_periods, self._list_due(job))
         waiting = {queue: Audit(period.kept, Trigger.RANDOM_AUDIT) for queue, period in periods.items()}
-        flags = [flag for flag in self._list_strike_outs(job) if self._can_start(flag.update)] + self._flags
+        flags = [flag for flag in self._list_flags(job) if self._can_start(flag.update)]
         if flags:
             waiting[Queue.FLAG] = flags[0]
         if not waiting:
@@ -342,7 +354,7 @@ class Auditor:
         else:  # A wrong audit key fails its own account, and does not spoil a true update for the others.
             self._periods.decide(audit.update, Outcome.PASSED)
 
-        self._periods.remove_strike_out(audit.update)
+        self._periods.remove_flags([audit.update])
         if not result.failures:
             self._learn(audit, result.learner)
         self._damage.add_result(audit.update, has_passed=not result.failures)
@@ -352,7 +364,7 @@ class Auditor:
     def _learn(self, audit: Audit, learner: Learner | None) -> None:
         """Tell the EMA check that the flagged values were true."""
         checks = self._ema_checks
-        for flagged in audit.flagged:
+        for flagged in self._ema_results.pop(audit.update.digest, ()):
             checks.updates.learn(flagged)
         if checks.strikes is not None and learner is not None:
             checks.strikes.pass_replay(audit.update.workers, learner)
@@ -365,9 +377,9 @@ class Auditor:
             if strike_out.stage != stage:
                 return f"stage {strike_out.stage} was struck", None
             return strike_out.details, strike_out.ema
-        for flagged in audit.flagged:
-            if flagged.outlier is not None and flagged.stage == stage:
-                return flagged.outlier.details, flagged.outlier.history
+        for outlier in audit.outliers:
+            if outlier.stage == stage:
+                return outlier.details, outlier.history
         return "", None
 
     def _blame(self, audit: Audit, failed: FailedAudit, job: Job) -> None:
@@ -386,7 +398,8 @@ class Auditor:
         )
         finding = self._reporter.accuse(lease, message.replica, fault)
         self._periods.fail(lease.worker, audit.update, job, None if lease.dropped else finding)
-        self._flags = [other for other in self._flags if lease.id not in other.update.workers]
+        # The worker's other flags could show nothing new, unless a neighbour in its pipeline has lied too.
+        self._periods.remove_flags([flag.update for flag in self._periods.flags if flag.update.workers == (lease.id,)])
 
     # 4. Settle.
 
@@ -402,6 +415,7 @@ class Auditor:
         outbox = self._session.outbox
         if not outbox.refusal and not (outbox.is_sent(SEND_ONCE) and outbox.is_sent(REPORTS_LABEL)):
             return
+        self._periods.store_waiting_passes()
         self._periods.burn_forfeited(self._list_flagged())
         settlements = self._periods.list_settlements()
         # The last passes make the job's verdict final, so they wait for the replays that can still change it.

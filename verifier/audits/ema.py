@@ -8,8 +8,10 @@ from sentinel_market.protocol.messages import WorkerCheck
 from sentinel_market.protocol.rounds import RoundPlan
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.files import write_atomically
-from sentinel_market.verification.strikes import Members, StrikeCheck
+from sentinel_market.verification.periods import RecordedUpdate
+from sentinel_market.verification.strikes import Members, Outlier, StrikeCheck
 from sentinel_market.verification.update_check import UpdateCheck, UpdateResult
+from verifier.audits.sampler import TensorSampler
 from verifier.context import JobContext
 
 log = logging.getLogger(__name__)
@@ -20,6 +22,7 @@ class EmaChecks:
 
     Attributes:
         strikes: The check of the tensors. Only a job of several stages has this check.
+        sampler: Fetches the tensors for that check.
         flagged_updates: This round's flags on whole updates, by the digest of the replica's `RecordedUpdate`.
         merged: The replicas that the newest record has merged. A restart forgets them.
     """
@@ -30,6 +33,7 @@ class EmaChecks:
         self.flagged_updates: dict[str, list[UpdateResult]] = {}
         self.merged: Collection[Members] = ()
         self.strikes: StrikeCheck | None = None
+        self.sampler = TensorSampler(session)
         self._file = session.participant.directory / session.job_id / "ema" / "baselines"
         if spec.parallelism.stages > 1:
             self.strikes = StrikeCheck(context.stages, training_config(spec))
@@ -47,6 +51,11 @@ class EmaChecks:
         if self.strikes is not None and plan.replicas:
             self.strikes.begin_round([replica.members for replica in plan.replicas], merged=self.merged)
             write_atomically(self._file, self.strikes.to_bytes())
+
+    def list_outliers(self, update: RecordedUpdate) -> tuple[Outlier, ...]:
+        """Return what the two checks hold against an update of this round."""
+        outliers = [result.outlier for result in self.flagged_updates.get(update.digest, ()) if result.outlier]
+        return (*outliers, *(self.strikes.list_outliers(update.workers) if self.strikes else ()))
 
     def summarize(self, replicas: Sequence[Members]) -> tuple[WorkerCheck, ...]:
         """Return this round's check of each worker: that of its tensors, or with one stage, that of its update."""

@@ -1,8 +1,9 @@
 """Keep a job's pay periods on the disk, in step with the chain. `verification.periods` has their rules.
 
 A period is *open* while it takes new steps. A period is *closed* before its replay, and gets the number of its
-settlement. The period is deleted once the chain has that number. Outcomes are not stored, so a restart repeats the
-replays of the closed periods. The secret and the kept updates stay the same, so no restart gives a cheat a second draw.
+settlement. The period is deleted once the chain has that number. A restart repeats the replays of the closed
+periods, and so their proofs and reports. The secret and the kept updates stay the same, so no restart gives a cheat a
+second draw.
 """
 
 import logging
@@ -16,12 +17,13 @@ from sentinel_market.node.job.snapshot import JobSnapshot
 from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.market import NO_UPDATE, Job, LeaseId, RoundRecord
 from sentinel_market.protocol.messages import EmaHistory, Finding, RoundMessage
-from sentinel_market.protocol.settlement import Outcome, Settlement
+from sentinel_market.protocol.settlement import SPARE_FLAGS, Outcome, Settlement
 from sentinel_market.utils.blobs import JsonModel
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.files import exists, write_atomically
 from sentinel_market.verification.periods import PayPeriod, RecordedUpdate, UnprovenUpdates, add_update
-from verifier.audits.replays import keep_inputs
+from verifier.audits.flags import FlagQueue
+from verifier.audits.replays import Audit, keep_inputs
 from verifier.audits.spool import find_stored_replica
 from verifier.checkpoints.manager import CheckpointManager
 
@@ -29,7 +31,7 @@ log = logging.getLogger(__name__)
 
 
 class StrikeOut(JsonModel):
-    """A replica that the verifier has stopped and kept out of the merge. A strike-out is a flag that never lapses.
+    """A replica that the verifier has stopped and kept out of the merge. A strike-out is a flag that is never lost.
 
     Attributes:
         stage, trigger, details, ema: As in `Suspicion`.
@@ -56,6 +58,7 @@ class _PeriodsFile(JsonModel):
         closed: The closed periods, by the number of their settlement.
         findings: The failed replays whose workers no record has dropped yet.
         strike_outs: The struck replicas that await their replays, oldest first.
+        flags: The other suspicious updates that await their replays.
         barred: The accounts that never return to the job.
         unproven: The merged updates that no replay has passed.
         failed: The accounts that have failed a replay, each with the `first_merged_round` of its newest failure.
@@ -69,6 +72,7 @@ class _PeriodsFile(JsonModel):
     closed: dict[int, PayPeriod] = {}  # noqa: RUF012
     findings: tuple[Finding, ...] = ()
     strike_outs: tuple[StrikeOut, ...] = ()
+    flags: FlagQueue = FlagQueue()
     barred: tuple[str, ...] = ()
     unproven: UnprovenUpdates = UnprovenUpdates(first_unknown=1)
     failed: dict[str, int] = {}  # noqa: RUF012
@@ -98,7 +102,6 @@ class PeriodStore:
         self._checkpoints = checkpoints
         self._market = session.participant.chain.market
         self._file = find_periods_file(session.participant, session.job_id)
-        self._outcomes: dict[int, Outcome] = {}  # The results of the closed periods' replays, by number.
         self._checked_block = -1  # The closed periods were last compared with the chain at this block.
         try:
             self._saved = _PeriodsFile.from_bytes(self._file.read_bytes())
@@ -113,6 +116,8 @@ class PeriodStore:
                 last_number=job.payroll.highest_settlement,
                 unproven=UnprovenUpdates(first_unknown=1 if job.recorded_steps else 0),
             )
+        # The results of the closed periods' replays, by number.
+        self._outcomes = {number: Outcome.PASSED for number, item in self._saved.closed.items() if item.passed_after}
 
     @property
     def open(self) -> Mapping[str, PayPeriod]:
@@ -131,6 +136,11 @@ class PeriodStore:
         return self._saved.strike_outs
 
     @property
+    def flags(self) -> list[Audit]:
+        """The flags of recorded updates that await their replays, oldest first."""
+        return [flag for flag in self._saved.flags.waiting if flag.update.round <= self._saved.rounds]
+
+    @property
     def barred(self) -> Sequence[str]:
         """The accounts that cannot return. Without a bar, a cheat could spoil one round after the other."""
         return self._saved.barred
@@ -143,20 +153,20 @@ class PeriodStore:
     def list_kept_updates(self) -> list[RecordedUpdate]:
         """Return the updates whose inputs must stay on the disk."""
         periods = (*self._saved.open.values(), *self._saved.closed.values())
-        kept = [period.kept for period in periods if not period.is_forfeited]
-        return kept + [strike_out.update for strike_out in self.strike_outs]
+        kept = [period.kept for period in periods if not period.is_forfeited and not period.passed_after]
+        return kept + [item.update for item in self.strike_outs] + [flag.update for flag in self._saved.flags.waiting]
 
     def list_settlements(self) -> list[Settlement]:
         """Return the settlements of the decided periods, which the chain lacked at the last read.
 
         Passes come last, so that no transaction makes the job's verdict final before a failure is on the chain.
-        The passes of a struck account wait.
+        The passes of a struck or flagged account wait.
         """
         struck = {strike_out.account for strike_out in self.strike_outs}
         settlements = list(self._saved.failures.values())
         for number, outcome in self._outcomes.items():
             period = self._saved.closed[number]
-            if outcome is Outcome.PASSED and period.account in struck:
+            if outcome is Outcome.PASSED and (period.account in struck or self._awaits_flag(period)):
                 continue
             settlement = Settlement(
                 number=number,
@@ -167,6 +177,20 @@ class PeriodStore:
             )
             settlements.append(settlement)
         return sorted(settlements, key=lambda settlement: settlement.outcome is Outcome.PASSED)
+
+    def store_waiting_passes(self) -> None:
+        """Put the passes that wait for flags on the disk, so that their inputs can go. Their proofs must be sent."""
+        stored = {}
+        for number, period in self._saved.closed.items():
+            if self._outcomes.get(number) is Outcome.PASSED and not period.passed_after and self._awaits_flag(period):
+                stored[number] = period.model_copy(update={"passed_after": self._saved.rounds})
+        if stored:
+            self._save(closed=self._saved.closed | stored)
+
+    def _awaits_flag(self, period: PayPeriod) -> bool:
+        # Flags that follow the pass do not count, or an account that is often flagged would never be paid.
+        last_round = period.passed_after or self._saved.rounds
+        return any(period.account in flag.update.accounts and flag.update.round <= last_round for flag in self.flags)
 
     def delete(self) -> None:
         """Delete the file. While the file exists, an ended job's folder is kept."""
@@ -185,7 +209,7 @@ class PeriodStore:
         numbered = enumerate(records, start=self._saved.rounds + 1)
         return [self._read_round(snapshot, record, number) for number, record in numbered]
 
-    def add_rounds(self, rounds: Sequence[RecordedRound], job: Job, *, flagged: Collection[RecordedUpdate]) -> None:
+    def add_rounds(self, rounds: Sequence[RecordedRound], job: Job) -> None:
         """Draw among the updates from `read_rounds`. Call this before the files of their rounds are deleted."""
         secret = bytes.fromhex(self._saved.secret)
         periods = self._saved.open
@@ -209,13 +233,16 @@ class PeriodStore:
             for strike_out in self.strike_outs
         )
         forfeited = dict(enumerate(_list_forfeited(updates.values(), job.time), start=self._saved.last_number + 1))
-        kept = {*flagged, *(period.kept for period in (*periods.values(), *self.undecided.values()))}
+        flags = self._saved.flags.add_records(updates, earlier_rounds=self._saved.rounds)
+        kept = {period.kept for period in (*periods.values(), *self.undecided.values())}
+        kept.update(flag.update for flag in flags.waiting)
         self._save(
             rounds=job.rounds,
             unproven=unproven.add_updates(updates.values(), kept=kept),
             open=periods,
             findings=findings,
             strike_outs=strike_outs,
+            flags=flags,
             last_number=self._saved.last_number + len(forfeited),
             closed=self._saved.closed | forfeited,
         )
@@ -274,16 +301,26 @@ class PeriodStore:
     # Close and decide.
 
     def add_strike_out(self, strike_out: StrikeOut) -> None:
-        """Keep a struck replica until `remove_strike_out`. Call this before the next record is published."""
+        """Keep a struck replica until `remove_flags`. Call this before the next record is published."""
         keep_inputs(self._session, strike_out.update.digest, self._checkpoints)
         others = [other for other in self.strike_outs if other.update.digest != strike_out.update.digest]
         self._save(strike_outs=(*others, strike_out))
 
-    def remove_strike_out(self, update: RecordedUpdate) -> None:
-        """Forget a struck replica whose replay has ended. Any other update is ignored."""
-        others = tuple(other for other in self.strike_outs if other.update != update)
-        if others != self.strike_outs:
-            self._save(strike_outs=others)
+    def add_flags(self, flags: Sequence[Audit], *, running: Collection[RecordedUpdate]) -> int:
+        """Queue a round's flags before its record is published. Return how many flags the job has lost so far."""
+        for flag in flags:
+            keep_inputs(self._session, flag.update.digest, self._checkpoints)
+        if flags:
+            limit = self._session.spec.parallelism.replicas + SPARE_FLAGS
+            self._save(flags=self._saved.flags.add(flags, limit=limit, running=running))
+        return self._saved.flags.num_lost
+
+    def remove_flags(self, updates: Collection[RecordedUpdate]) -> None:
+        """Forget the flags and the strike-outs of these updates, if they have any."""
+        strike_outs = tuple(other for other in self.strike_outs if other.update not in updates)
+        flags = self._saved.flags.remove(updates)
+        if (strike_outs, flags) != (self.strike_outs, self._saved.flags):
+            self._save(strike_outs=strike_outs, flags=flags)
 
     def burn_forfeited(self, flagged: Collection[RecordedUpdate]) -> None:
         """Burn the steps without an update, once no replay of their replica is left that could blame their account.
@@ -295,6 +332,7 @@ class PeriodStore:
         """
         periods = (*self.open.values(), *self.undecided.values())
         kept = {*flagged, *(period.kept for period in periods), *(other.update for other in self.strike_outs)}
+        kept.update(flag.update for flag in self.flags)
         for number, period in self._saved.closed.items():
             if period.is_forfeited and period.kept not in kept:
                 self._outcomes[number] = Outcome.SPOILED
@@ -377,7 +415,7 @@ class PeriodStore:
     def mark_damaged(self, update: RecordedUpdate, job: Job) -> None:
         """Add a settlement without steps, which tells the chain that true steps no longer train the model."""
         number = self._saved.last_number + 1
-        period = PayPeriod(account=update.accounts[0], steps=0, kept=update, opened_at=job.time, first_merged_round=0)
+        period = PayPeriod(account=update.accounts[0], steps=0, kept=update, opened_at=job.time)
         self._save(last_number=number, closed=self._saved.closed | {number: period})
         self._outcomes[number] = Outcome.DAMAGED
 
@@ -404,7 +442,6 @@ def _list_forfeited(updates: Iterable[RecordedUpdate], time: int) -> list[PayPer
                 steps=update.steps,
                 kept=update,
                 opened_at=time,
-                first_merged_round=update.merged_round,
                 is_forfeited=True,
             )
             periods.append(period)

@@ -6,7 +6,6 @@ downloads, checks and records go on meanwhile.
 
 import secrets
 import threading
-from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import cast
@@ -26,8 +25,7 @@ from sentinel_market.utils.files import exists, write_atomically
 from sentinel_market.utils.mapped import read_mapped
 from sentinel_market.verification.periods import RecordedUpdate
 from sentinel_market.verification.replay import StepTensors
-from sentinel_market.verification.strikes import BoundaryTensors, Learner
-from sentinel_market.verification.update_check import UpdateResult
+from sentinel_market.verification.strikes import BoundaryTensors, Learner, Outlier
 from verifier.audits.replica import Replayer, SignedReplica
 from verifier.audits.spool import StoredReplica, find_spool, find_stored_replica, sync_stored_replica
 from verifier.checkpoints.manager import CheckpointManager
@@ -38,11 +36,11 @@ from verifier.device import ReplayDevice
 
 @dataclass(frozen=True)
 class Audit:
-    """An update to replay, and why. `flagged` has the stages' updates that the EMA check has flagged."""
+    """An update to replay, and why. `outliers` has what the EMA check has seen of its stages."""
 
     update: RecordedUpdate
     trigger: Trigger
-    flagged: Sequence[UpdateResult] = ()
+    outliers: tuple[Outlier, ...] = ()
 
 
 def keep_inputs(session: JobSession, update: str, checkpoints: CheckpointManager) -> None:

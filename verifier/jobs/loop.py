@@ -84,7 +84,7 @@ class JobVerifier:
             DiskError, OSError: The disk is full or broken. A new loop goes on from the job's files.
             DeviceError: The device no longer works.
         """
-        with closing(self._state.checkpoints), closing(self._state.auditor):
+        with closing(self._state.checkpoints), closing(self._state.auditor), self._state.ema_checks.sampler.running():
             is_active = True
             while is_active and not self._session.participant.stopping.is_set():
                 is_active = self.advance()

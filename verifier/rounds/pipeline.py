@@ -1,15 +1,13 @@
 """Watch the local steps of one pipeline in a round, and stop the pipeline if a stage misbehaves.
 
 `PipelineWatch.advance` counts the steps (`protocol.steps`), compares the signed digests with those of the relay, and
-gives a sample of each counted step's tensors to the EMA check. No tensor is kept. The watch only notes what each
-stage has done wrong, and `verifier.rounds.drops` decides who is dropped for that offence. Only a replay can get a
-worker slashed.
+gives a sample of each counted step's tensors to the EMA check. The watch only notes what each stage has done wrong, and
+`verifier.rounds.drops` decides who is dropped for that offence. Only a replay can get a worker slashed.
 """
 
 import logging
 import math
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -33,7 +31,7 @@ from sentinel_market.protocol.messages import (
     VerifierStopMessage,
     to_printable,
 )
-from sentinel_market.protocol.relay import RelayDigests, TensorKey, join_digests, max_tensor_bytes
+from sentinel_market.protocol.relay import RelayDigests, TensorKey, join_digests
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.protocol.steps import EARLIEST_STOP, StepCounter
 from sentinel_market.utils.blobs import digest_blob
@@ -41,6 +39,7 @@ from sentinel_market.utils.errors import MalformedError
 from sentinel_market.verification.claims import digest_start
 from sentinel_market.verification.replay import TENSOR_NAMES
 from sentinel_market.verification.strikes import BoundaryTensors, StrikeCheck
+from verifier.audits.sampler import TensorSampler
 from verifier.context import JobContext
 from verifier.court.faults import Suspicion
 
@@ -83,7 +82,9 @@ class PipelineWatch:
             that stage. The tensor may be unsigned, so this leads to no report.
     """
 
-    def __init__(self, context: JobContext, start: RoundStart, plan: ReplicaPlan, strikes: StrikeCheck) -> None:
+    def __init__(
+        self, context: JobContext, start: RoundStart, plan: ReplicaPlan, strikes: StrikeCheck, sampler: TensorSampler
+    ) -> None:
         session = context.session
         self._members = members = [start.snapshot.leases[member] for member in plan.members]
         self._read_step = partial(session.feed.read_local_step, plan, members)
@@ -100,6 +101,7 @@ class PipelineWatch:
         self._start = start
         self._plan = plan
         self._strikes = strikes
+        self._sampler = sampler
         self._boundaries = list_boundaries(len(members))
         self._num_checked = 0  # The counted steps that have been checked.
         self._has_stopped = False
@@ -156,6 +158,7 @@ class PipelineWatch:
         while self._num_checked < counter.num_steps:
             self._check_counted_step(self._num_checked)
             self._num_checked += 1
+            self._sampler.mark_checked(self._plan.replica, self._plan.run, self._plan.cursor + self._num_checked)
         if self.is_stepping:
             self._check_pending_step()
         elif counter.stop is not None and not self._has_checked_stop:
@@ -313,14 +316,16 @@ class PipelineWatch:
     # Run the EMA check.
 
     def _screen_tensors(self, cursor: int, messages: dict[int, LocalStepMessage], digests: RelayDigests) -> None:
-        """Give some microbatches of a counted step to the detector, if the relay still has the signed tensors."""
+        """Give some microbatches of a counted step to the detector, or note that the signed tensors are gone."""
         for direction, sender in self._boundaries:
             if self._join_put(digests, sender, direction) != messages[sender].sent.get(direction):
+                self._strikes.miss_step(self._plan.members)
                 return
         microbatches = self._read_batch(cursor).microbatches
-        for index in self._strikes.choose_microbatches(len(microbatches)):
+        for index in self._sampler.choose_microbatches(self._plan.run, cursor):
             tensors = self._read_microbatch(cursor, index, microbatches[index], digests)
             if tensors is None:
+                self._strikes.miss_step(self._plan.members)
                 return
             outlier = self._strikes.observe(self._plan.members, cursor, tensors, self._start.weights[-1])
             if outlier is not None:
@@ -404,10 +409,7 @@ class PipelineWatch:
     def _read_tensor(self, key: TensorKey, microbatch: Microbatch, *, digest: str | None = None) -> Tensor | None:
         """Return a tensor's codes, or None if the relay has none with this digest. Raises MalformedError."""
         model = self._context.stages[key.stage]
-        data = None
-        with suppress(MalformedError):  # The relay refuses an oversized tensor, so no worker has put this one.
-            coordinator = self._session.participant.coordinator
-            data = coordinator.get_tensor(self._session.job_id, key, max_bytes=max_tensor_bytes(self._session.spec))
+        data = self._sampler.take_tensor(key)
         if data is None or digest not in (None, digest_blob(data)):
             return None
         return load_boundary(data, key.direction, boundary_shape(model, microbatch), self._config)

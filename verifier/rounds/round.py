@@ -422,12 +422,14 @@ class Round:
         )
         findings, ema_checks = self._state.findings, self._state.ema_checks
         struck = tuple(tracker.replica for tracker in paid if tracker.suspicion)
+        lost_flags = self._state.auditor.add_flags([tracker.recorded for tracker in paid if tracker.recorded], harmful)
         message = RoundMessage(
             job=record.job,
             record=record,
             flagged=tuple(tracker.replica for tracker in paid if tracker.is_flagged),
             left_out=(*harmful, *struck),
             struck=struck,
+            lost_flags=lost_flags,
             drops=tuple(end.dropped[worker] for worker in record.dropped),
             findings=tuple(findings[worker] for worker in record.faulty if worker in findings)[:MAX_FINDINGS],
             failure=end.failure,

@@ -78,6 +78,7 @@ class ReplicaTracker:
         leases: The lease of each of those workers when the round began.
         watch: The local steps of a pipeline, or None with one stage.
         steps: The number of accepted steps.
+        recorded: The accepted update, or None.
         contributions: For each stage, the update as an input of the merge, or None if the stage has delivered none.
         is_flagged: Whether the EMA check has flagged a whole update.
         is_finished: Whether the verifier has stopped taking the replica's updates.
@@ -96,8 +97,9 @@ class ReplicaTracker:
         self.replica = plan.replica
         self.members = plan.members
         self.leases = [start.snapshot.leases[member] for member in plan.members]
-        self.watch = None if strikes is None else PipelineWatch(context, start, plan, strikes)
+        self.watch = None if strikes is None else PipelineWatch(context, start, plan, strikes, state.ema_checks.sampler)
         self.steps = 0
+        self.recorded: RecordedUpdate | None = None
         self.contributions: list[Contribution | None] = []
         self.is_flagged = False
         self.is_finished = False
@@ -480,7 +482,7 @@ class ReplicaTracker:
         )
 
     def _accept_updates(self) -> None:
-        recorded = self.store()
+        self.recorded = recorded = self.store()
         if self.suspicion is None:
             self._screen_updates(recorded.digest)
         deliveries = [self._deliveries.get(stage) for stage in range(len(self.members))]

@@ -15,7 +15,7 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import StorageCaps
 from sentinel_market.protocol.messages import MAX_FINDINGS, MAX_MESSAGE_BYTES
 from sentinel_market.protocol.relay import max_tensor_bytes
-from sentinel_market.protocol.settlement import OPEN_PERIODS_PER_SLOT
+from sentinel_market.protocol.settlement import OPEN_PERIODS_PER_SLOT, SPARE_FLAGS
 from sentinel_market.utils.errors import Obstacle
 
 MIN_BLOB_BYTES: Final = 4096
@@ -24,6 +24,8 @@ MESSAGE_BYTES: Final = 2304
 """The size limit of most kinds of message, including those of workers."""
 PROOF_BYTES: Final = 3328
 """The size limit of the proof of an audit, which holds a worker's message."""
+MAX_SAMPLES_BYTES: Final = 8 * 10**9
+"""A busy verifier keeps at most this much of a job's tensors on its disk, until its EMA check has read them."""
 KEEP_STEPS_SECONDS: Final = 86_400
 """Updates, evidence and intermediate checkpoints stay this long after a job's end, and while a slash is possible."""
 KEEP_DATA_SECONDS: Final = 7 * 86_400
@@ -34,8 +36,8 @@ PLANNED_DROPS: Final = 4
 """The plan allows each stage to lose all its unrecorded work this many times, through a drop or a restart."""
 _MESSAGES_PER_ROUND: Final = 8
 """The verifier's messages in one round: about the round, and with reports, validation losses and generated texts."""
-_CHECKED_UPDATES: Final = 8
-"""The updates that a verifier keeps outside the open pay periods: flags, suspects of damage and running replays."""
+_CHECKED_UPDATES: Final = 6
+"""The updates that a verifier keeps besides open pay periods and flags: suspects of damage and running replays."""
 _UNCONFIRMED_ROUNDS: Final = 2
 """The rounds of updates that a worker stores: the current round, and a round whose record is unconfirmed."""
 _LOST_ROUNDS: Final = PLANNED_DROPS * _UNCONFIRMED_ROUNDS
@@ -219,7 +221,15 @@ def verifier_disk_bytes(spec: JobSpec) -> int:
     # A paused replay saves its weights and up to two moments, with scales.
     stage_bytes += _tensor_bytes(spec, stages=shape.stages, bits=3 * 16 + 1)
     # There are five more checkpoints: the recorded, the next, the evaluated, the best, and the one being uploaded.
-    return shape.stages * stage_bytes + 5 * checkpoint_bytes(spec) + 2 * _merged_bytes(spec) + _periods_bytes(spec)
+    states_bytes = 5 * checkpoint_bytes(spec) + 2 * _merged_bytes(spec)
+    return shape.stages * stage_bytes + states_bytes + _periods_bytes(spec) + _samples_bytes(spec)
+
+
+def _samples_bytes(spec: JobSpec) -> int:
+    """Return an upper bound on the tensors that await the EMA check. They are all from one round."""
+    shape, training = spec.parallelism, spec.training
+    num_tensors = 2 * (shape.stages - 1) * shape.replicas * training.local_steps * training.num_microbatches
+    return min(num_tensors * max_tensor_bytes(spec), MAX_SAMPLES_BYTES)
 
 
 def _periods_bytes(spec: JobSpec) -> int:
@@ -227,7 +237,8 @@ def _periods_bytes(spec: JobSpec) -> int:
     training = spec.training
     # Just below the limit, every slot can still get a new account, which opens one more period.
     num_open = (OPEN_PERIODS_PER_SLOT + 1) * spec.num_slots
-    num_kept = min(num_open + _CHECKED_UPDATES, training.steps)
+    num_flags = spec.parallelism.replicas + SPARE_FLAGS
+    num_kept = min(num_open + num_flags + _CHECKED_UPDATES, training.steps)
 
     # The replay of a pipeline needs the messages of the steps and of the update, but no blob.
     stage_bytes = step_messages_bytes(spec) + MESSAGE_BYTES if spec.parallelism.stages > 1 else round_bytes(spec)

@@ -59,7 +59,7 @@ def test_a_verifier_has_the_disk_for_four_periods_in_each_slot_and_for_a_newcome
     spec = make_swarm(1000, stages=4)
     spec = replace(spec, model=replace(spec.model, layer_trained=10**8))
     period_bytes = 4 * spec.model.trained_in_stage(stages=1)  # The weights in fp32.
-    assert verifier_disk_bytes(spec) > ((4 + 1) * 32 + 8) * period_bytes  # Eight more are for flagged updates.
+    assert verifier_disk_bytes(spec) > ((4 + 1) * 32 + 12 + 6) * period_bytes  # With the flags and other replays.
 
 
 def test_time_limits_allow_for_the_wait_of_a_record_without_work() -> None:

@@ -15,6 +15,7 @@ from sentinel_market.verification.periods import (
     Queue,
     RecordedUpdate,
     TimeShares,
+    UnprovenUpdates,
     add_update,
     find_next_periods,
     find_turned_away,
@@ -108,12 +109,20 @@ def test_a_neighbours_settlement_tells_a_cheat_nothing_about_its_next_draw() -> 
     assert sum(caught) / len(caught) == pytest.approx(1 / 2, abs=0.08)
 
 
-def test_a_period_remembers_its_first_record_and_its_first_merged_one() -> None:
-    left_out = make_update("a", record=3).model_copy(update={"is_merged": False})
-    period = draw([left_out, make_update("a", record=4), make_update("a", record=5)])["a"]
+def test_a_period_remembers_its_first_record() -> None:
+    assert draw([make_update("a", record=record) for record in (3, 4, 5)])["a"].opened_at == 3
 
-    assert draw([left_out])["a"].first_merged_round == 0
-    assert (period.opened_at, period.first_merged_round) == (3, 4)
+
+def test_the_first_unproven_update_is_merged_and_has_not_passed() -> None:
+    left_out, first, second, third = (make_update("a", record=record) for record in (3, 4, 5, 6))
+    left_out = left_out.model_copy(update={"is_merged": False})
+    unproven = UnprovenUpdates().add_updates([left_out, first, second, third], kept=[first, third])
+
+    assert (unproven.find_first("a"), unproven.find_first("b")) == (4, 0)
+    assert unproven.remove(first).find_first("a") == 5
+    assert unproven.add_updates([], kept=[]).kept == ()
+    assert unproven.add_updates([], kept=[]).find_first("a") == 4
+    assert unproven.add_unknown(7).add_unknown(8).find_first("b") == 7
 
 
 # When a period is due. A slot does 100 steps.

@@ -1,6 +1,7 @@
 """Strikes: who gets them, which baselines a replica has, what a replay changes, and the saved state."""
 
 import io
+import random
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import cache
@@ -27,6 +28,7 @@ from sentinel_market.verification.strikes import (
     Members,
     Outlier,
     StrikeCheck,
+    choose_microbatches,
 )
 from testbed.pipeline import build_stages
 from testbed.workloads import tiny_workload
@@ -156,6 +158,28 @@ def test_clean_steps_forgive_a_strike(clean_steps: int, is_struck_out: bool) -> 
     assert (job.run(FIRST, 1, SENDERS[1]) is not None) == is_struck_out
 
 
+def test_tainted_tensors_forgive_no_strike() -> None:
+    job = warm_up()
+    job.run(FIRST, MAX_STRIKES - 1, SENDERS[1])
+    job.run(FIRST, FORGIVE_AFTER, SENDERS[0])  # The first stage's lies hide whatever the second stage sends.
+
+    assert [check.strikes for check in job.check.summarize([FIRST])] == [FORGIVE_AFTER, MAX_STRIKES - 1, 0]
+
+
+@pytest.mark.parametrize("liars", [[SENDERS[0]] * 2, SENDERS[:2]], ids=["one liar", "two liars"])
+def test_two_strikes_in_one_round_make_a_replica_suspicious(liars) -> None:
+    job = warm_up()
+    job.run(FIRST, 1, liars[0])
+    assert job.check.list_outliers(FIRST) == []
+    job.run(FIRST, 1, liars[1])
+    assert {outlier.stage for outlier in job.check.list_outliers(FIRST)} == {stage for stage, _ in liars}
+
+    job.check.miss_step(FIRST)
+    job.begin([FIRST], merged=[FIRST])
+    assert job.check.list_outliers(FIRST) == []
+    assert not job.check.has_missed_steps(FIRST)
+
+
 def test_a_microbatch_without_targets_is_no_strike() -> None:
     job = warm_up()
     for _ in range(MAX_STRIKES):
@@ -249,8 +273,7 @@ def test_the_state_does_not_grow_as_workers_come_and_go() -> None:
 
 @pytest.mark.parametrize(("count", "num_chosen"), [(1, 1), (16, 1), (17, 2), (64, 4)])
 def test_any_microbatch_may_be_read(count: int, num_chosen: int) -> None:
-    check = Job().check
-    choices = [check.choose_microbatches(count) for _ in range(1000)]
+    choices = [choose_microbatches(count, random.Random(seed)) for seed in range(1000)]
     assert {len(set(chosen)) for chosen in choices} == {num_chosen}
     assert {index for chosen in choices for index in chosen} == set(range(count))
 

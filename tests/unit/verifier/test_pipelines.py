@@ -58,7 +58,7 @@ def _three_layers(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def _first_microbatch(monkeypatch: pytest.MonkeyPatch) -> None:
     """The EMA check is not tuned for a `ToyModel`, so a secret choice could bring a false strike now and then."""
-    monkeypatch.setattr(StrikeCheck, "choose_microbatches", lambda *_: [0])
+    monkeypatch.setattr("verifier.audits.sampler.choose_microbatches", lambda *_: [0])
 
 
 def begin(job: ScriptedJob, **options: Any) -> ScriptedPipeline:

@@ -180,6 +180,7 @@ def release_what_cannot_be_replayed(patch: pytest.MonkeyPatch) -> None:
 
 def hide_that_a_false_update_was_merged(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("sentinel_market.verification.periods.RecordedUpdate.merged_round", 0)
+    patch.setattr("sentinel_market.verification.periods.UnprovenUpdates.find_first", lambda *_: 0)
 
 
 def free_the_stake_with_its_slot(patch: pytest.MonkeyPatch) -> None:

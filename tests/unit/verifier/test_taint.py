@@ -3,9 +3,12 @@
 import pytest
 import torch
 
+from sentinel_market.node.job.session import find_periods_file
 from sentinel_market.protocol.settlement import StepTotals
-from testbed.scripted_job import FIRST
+from sentinel_market.verification.strikes import Outlier, StrikeCheck
+from testbed.scripted_job import FIRST, scale
 from tests.unit.verifier.pay import EACH_ROUND, LOCAL, NUDGE, TWO_ROUNDS, read_pay, refill_slot, train_rounds
+from verifier.audits.settlements import Settler
 from verifier.court.faults import StageFault
 
 BREAKS_RULE = ("gradient", torch.ones_like)
@@ -33,6 +36,44 @@ def test_a_failure_names_the_first_unreplayed_update_of_a_period_that_is_long_pa
 
     assert job.reported == [FIRST]
     assert read_taint(job) == (1, FIRST_WORK + 1)
+
+
+@pytest.mark.usefixtures("toy_model", "keeps_first")
+def test_a_cheat_that_is_struck_out_in_the_first_round_of_a_period_taints_its_paid_lie(start_job, monkeypatch):
+    job = start_job(stages=2, local_steps=2, steps=20, num_audits=5)
+    job.train()
+    job.train(lies={0: NUDGE})
+    assert read_pay(job) == StepTotals(released=4)
+    monkeypatch.setattr(StrikeCheck, "observe", lambda *_: Outlier(0, "unusual", None))
+    job.train(lies={0: ("activation", scale(-1))})
+
+    assert job.reported == [FIRST]
+    assert read_taint(job) == (1, FIRST_WORK + 1)
+
+
+@pytest.mark.usefixtures("toy_model", "keeps_first")
+def test_after_the_loss_of_the_periods_a_failure_taints_the_whole_job(start_job):
+    job = start_job(**TWO_ROUNDS)
+    train_rounds(job, 2)
+    find_periods_file(job.party, job.id).unlink()
+    job.restart_verifier()
+    job.train_round(lies={FIRST: NUDGE})
+    job.train_round()
+
+    assert read_taint(job) == (1, 1)
+
+
+def test_a_failure_before_a_record_reaches_the_chain_although_the_verifier_is_killed(start_job, monkeypatch):
+    job = start_job(**LOCAL)
+    job.train_round()
+    with monkeypatch.context() as outage:
+        outage.setattr(Settler, "send", lambda *_: None)
+        job.train_round(lies={FIRST: BREAKS_RULE})
+    assert read_taint(job) == (0, 0)
+    job.restart_verifier()
+    job.settle()
+
+    assert read_taint(job) == (1, FIRST_WORK)
 
 
 @pytest.mark.parametrize("restarts", [False, True])
