@@ -24,7 +24,7 @@ POOL: Final = {"is_pool": True, "num_audits": 5, "rounds": replace(ROUNDS, secon
 @pytest.fixture(autouse=True)
 def _flag_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """A careful cheat raises no flag."""
-    monkeypatch.setattr("verifier.audits.auditor.choose_flags", lambda *_: [])
+    monkeypatch.setattr("verifier.audits.auditor.list_flags", lambda *_: [])
 
 
 class TimedJob:

@@ -180,7 +180,7 @@ def test_damage_that_is_found_after_the_last_record_reaches_the_chain_before_the
     job.train_round()
     with monkeypatch.context() as patch:  # All periods pass, while the suspects cannot be replayed.
         patch.setattr(Auditor, "_can_start", lambda *_: False)
-        patch.setattr("verifier.audits.auditor.choose_flags", lambda *_: [])
+        patch.setattr("verifier.audits.auditor.list_flags", lambda *_: [])
         patch.setattr("sentinel_market.verification.periods.replaces_kept", lambda *_, **__: True)
         job.restart_verifier()
         job.train_round()

@@ -818,7 +818,7 @@ def test_a_struck_account_is_neither_settled_nor_let_in_before_the_replay(
         job.train_round()
     # The account's period keeps the first round, and passes while the struck round still waits.
     with monkeypatch.context() as patch:
-        patch.setattr("verifier.audits.auditor.Auditor._list_strike_outs", lambda *_: [])
+        patch.setattr("verifier.audits.auditor.Auditor._list_flags", lambda *_: [])
         strike(job, {})
         returning = job.claim(MIDDLE.slot, job.workers[MIDDLE])
         job.settle()
