@@ -113,7 +113,7 @@ def make_pretraining_request(name: str, *, link: dict[str, int], verifier_gb: in
     first, defaults = market.list_online("verifier")[0], ShareOptions()
     first = first.model_copy(update={"machine": verifier.model_copy(update={"classes": first.machine.classes})})
     verifiers = first, first.model_copy(update={"account": "0x" + "9" * 40})
-    settings: dict[str, Any] = {"epochs": 1, "compute_class": "native", **options}
+    settings: dict[str, Any] = {"epochs": 1, "compute_class": "native", "audit": "sample", **options}
     return JobRequest(
         model=with_architecture(ModelSection(name=name, method="full", seq_len=SEQ_LEN), CONFIGS[name]),
         data=DataSection(

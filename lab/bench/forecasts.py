@@ -10,10 +10,11 @@ from sentinel_market.estimates.sizes import stored_base_bytes
 from sentinel_market.node.machine.memory import memory_plans
 from sentinel_market.protocol.costs.storage import verifier_disk_bytes, worker_disk_bytes
 from sentinel_market.protocol.pay_waits import pay_wait_seconds
+from sentinel_market.submitter.quoting.audit_mode import plan_audited_job
 from sentinel_market.submitter.quoting.job_time import verifier_seconds
-from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import estimate_cost, plan_terms
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
+from sentinel_market.utils.errors import ConfigError
 from testbed.estimates import estimate_rent, to_dollars
 from testbed.job_requests import (
     LONGEST_DEADLINE,
@@ -26,6 +27,7 @@ from testbed.machines import MACHINES
 
 PRICED_JOBS: Final[dict[str, Callable[[], JobRequest]]] = {
     "LoRA on 8B, native": partial(make_lora_request, "Llama-3.1-8B"),
+    "LoRA on 8B, sampled": partial(make_lora_request, "Llama-3.1-8B", audit="sample"),
     "LoRA on 8B, portable": partial(make_lora_request, "Llama-3.1-8B", compute_class="portable"),
     "4B, native": partial(make_large_request, "4B", compute_class="native"),
     "4B, both classes": partial(make_large_request, "4B"),
@@ -43,7 +45,7 @@ SIZED_JOBS: Final[dict[str, Callable[[], JobRequest]]] = {
 def plan_forecast(make_request: Callable[[], JobRequest]) -> tuple[JobRequest, JobPlan]:
     """Return a job's request and its plan."""
     request = make_request()
-    return request, plan_job(request)
+    return request, plan_audited_job(request)
 
 
 def format_prices() -> str:
@@ -56,11 +58,21 @@ def format_needs() -> str:
     return _format_table({name: _list_needs(plan_forecast(make)[1]) for name, make in SIZED_JOBS.items()})
 
 
+def format_choice() -> str:
+    """Return what the quote says if the job of 32 replicas names no audit mode."""
+    try:
+        plan_audited_job(make_large_request("4B", compute_class="native", audit=None))
+    except ConfigError as error:
+        return str(error)
+    raise AssertionError("the quote has not stopped")
+
+
 def _list_prices(request: JobRequest, plan: JobPlan) -> dict[str, str]:
     spec, workload = plan.spec, plan.workload
     cost = estimate_cost(plan, plan_terms(plan, request.options, request.market), request.market)
     rent = estimate_rent(request, MACHINES["24gb" if spec.model.is_lora else "80gb"]).price
     return {
+        "Audit mode": f"`{spec.verification.audit}`",
         "Replicas, R": f"{spec.parallelism.replicas}",
         "Steps, N": f"{spec.training.steps:,}",
         "Tokens in a step": f"{spec.training.batch_size * spec.model.seq_len:,}",
@@ -106,9 +118,9 @@ def _format_table(columns: dict[str, dict[str, str]]) -> str:
 
 
 def main() -> None:
-    """Print both tables."""
+    """Print both tables, and the choice of a mode."""
     argparse.ArgumentParser(description=__doc__).parse_args()
-    print(format_prices(), format_needs(), sep="\n\n")
+    print(format_prices(), format_choice(), format_needs(), sep="\n\n")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Compare the quote's time with the measured time of three small live jobs: one worker, two replicas, two stages.
 
 The jobs run one after the other on one lab network, whose two workers and verifier ask for their default prices.
-Each trains LoRA adapters of a random Llama of width 128 with the default options. `job` is the time from the posting
+Each trains LoRA adapters of a random Llama of width 128 with `--audit sample`. `job` is the time from the posting
 to the last record, and `training` the part of it after the first roster. Run this on an otherwise idle machine.
 """
 
@@ -59,7 +59,8 @@ def main() -> None:
             network.start_worker(name)
         network.wait_until_listed()
         rows = [
-            [name, *measure(network, client, model, Options(steps=steps, **shape))] for name, shape in _SHAPES.items()
+            [name, *measure(network, client, model, Options(steps=steps, audit="sample", **shape))]
+            for name, shape in _SHAPES.items()
         ]
     columns = ("job, quoted", "measured", "ratio", "training, quoted", "measured", "ratio")
     print_table(("shape", "rounds", *columns), rows)

@@ -53,6 +53,7 @@ def job_options(seed: int, verifier: str) -> Options:
         validation=str(DATA / "validation.jsonl"),
         stages=NUM_STAGES,
         verifier=verifier,
+        audit="sample",
         steps=STEPS,
         local_steps=LOCAL_STEPS,
         batch_size=4,

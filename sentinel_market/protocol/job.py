@@ -36,6 +36,7 @@ from sentinel_market.utils.version import PROTOCOL_VERSION
 
 MAX_JOB_FILE_BYTES: Final = 128 * 1024
 MAX_TOKENIZER_BYTES: Final = 64 << 20
+MAX_REPLAY_WAIT_SECONDS: Final = 365 * 86_400
 MAX_SLOWDOWN: Final = 10
 """A worker that adds this many times fewer steps than the median worker is a laggard."""
 
@@ -54,8 +55,9 @@ class VerificationSection:
 
     Attributes:
         audit: With `all`, the verifier replays every update before its record. With `sample`, it draws at random.
-        num_audits: The random audits of each slot. A pay period is due once it has this fraction, one in
-            `num_audits`, of a slot's steps, and 0 turns that rule off. See `verification.periods`.
+            The default is that of stored files. The submitter's option has its own.
+        num_audits: The settlements of each slot, which under `sample` follow a random audit. Pay is due once it covers
+            one in `num_audits` of a slot's steps, and 0 turns that rule off. See `verification.periods`.
     """
 
     audit: AuditMode = "sample"
@@ -77,6 +79,8 @@ class RoundsSection:
         timeout_seconds: A worker is dropped when its delays beyond `step_seconds` add up to this time.
         audit_seconds: The planned time of one audit. The verifier's price and the time limits grow with it.
         record_seconds: The planned time from the last update to the next round, without the audits.
+        replay_wait_seconds: With the audit mode `all`, the planned time for which the replays go on after the last
+            update, if all replicas work. Only estimates use it, and no time limit does.
         checkpoint_steps: The checkpoint of the first record after each multiple of this many steps is uploaded.
             See also `JobSpec.checkpoint_rounds`.
         keep_history: Whether the coordinator keeps the earlier checkpoints and updates once it has that checkpoint.
@@ -88,8 +92,14 @@ class RoundsSection:
     timeout_seconds: Timeout = 120
     audit_seconds: Annotated[int, Field(ge=0, exclude_if=operator.not_)] = 0
     record_seconds: Annotated[int, Field(ge=0, exclude_if=operator.not_)] = 0
+    replay_wait_seconds: Annotated[int, Field(ge=0, le=MAX_REPLAY_WAIT_SECONDS, exclude_if=operator.not_)] = 0
     checkpoint_steps: Steps = 100
     keep_history: bool = False
+
+    @property
+    def wait_seconds(self) -> int:
+        """The planned time from the last update to the next round."""
+        return self.replay_wait_seconds + self.record_seconds
 
 
 @with_config(STRICT)

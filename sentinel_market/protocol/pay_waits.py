@@ -2,6 +2,7 @@
 
 All functions need only the job file, and no torch. They assume that the workers keep their slots and the planned pace.
 The accounts of a replica then keep the same update, so one replay closes a period of each. Times are in seconds.
+With `--audit all`, each update has passed before its record, so a period is settled without a replay.
 
 `num_staffed` counts the replicas that work, and `num_devices` the devices on which the verifier replays.
 """
@@ -10,10 +11,10 @@ import math
 from typing import Final
 
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.settlement import MAX_PERIOD_SECONDS
+from sentinel_market.protocol.settlement import MAX_PERIOD_SECONDS, MAX_PROVEN_SECONDS
 
 SLOTS_PER_DEVICE: Final = 8
-"""The quote advises that a verifier has one device for this many slots."""
+"""With `--audit sample`, the quote advises that a verifier has one device for this many slots."""
 
 
 def pay_wait_seconds(spec: JobSpec, num_devices: int = 1) -> int:
@@ -23,6 +24,9 @@ def pay_wait_seconds(spec: JobSpec, num_devices: int = 1) -> int:
     to twice as long.
     """
     num_rounds = count_rounds(spec, spec.parallelism.replicas)
+    if spec.audits_every_step:
+        until_long = min(_count_rounds_by_length(spec), num_rounds) * _round_seconds(spec)
+        return min(until_long, _round_seconds(spec) + MAX_PROVEN_SECONDS)
     until_due = _count_period_rounds(spec) * _round_seconds(spec)
     # A period stays open until its replay begins, and the periods of all other replicas get their turn before it.
     taking_turns = settling_seconds(spec, num_devices)
@@ -32,6 +36,8 @@ def pay_wait_seconds(spec: JobSpec, num_devices: int = 1) -> int:
 
 def settling_seconds(spec: JobSpec, num_devices: int = 1) -> int:
     """Return the expected time from a job's end to its last settlement."""
+    if spec.audits_every_step:
+        return 0
     return math.ceil(math.ceil(spec.parallelism.replicas / num_devices) * replay_seconds(spec))
 
 
@@ -60,6 +66,13 @@ def count_replays(spec: JobSpec, num_staffed: int, num_devices: int) -> int:
     return min(count_periods(spec, num_staffed), before_end + num_staffed)
 
 
+def count_replayed_steps(spec: JobSpec, num_staffed: int, num_devices: int) -> int:
+    """Return the steps that the verifier replays in the whole job, each with all its stages."""
+    if spec.audits_every_step:
+        return spec.training.steps
+    return min(spec.training.steps, count_replays(spec, num_staffed, num_devices) * spec.usual_update_steps)
+
+
 def list_priced_staffings(spec: JobSpec) -> range:
     """Return each number of working replicas for which the verifier's price must suffice."""
     return range(spec.min_replicas, spec.parallelism.replicas + 1)
@@ -67,14 +80,21 @@ def list_priced_staffings(spec: JobSpec) -> range:
 
 def _count_period_rounds(spec: JobSpec) -> int:
     """Return how many records a pay period covers until it is due by its age or by its length."""
-    by_age = 1 + math.ceil(MAX_PERIOD_SECONDS / _round_seconds(spec))
+    if spec.audits_every_step:
+        by_age = 1 + MAX_PROVEN_SECONDS // _round_seconds(spec)
+    else:
+        by_age = 1 + math.ceil(MAX_PERIOD_SECONDS / _round_seconds(spec))
+    return min(by_age, _count_rounds_by_length(spec))
+
+
+def _count_rounds_by_length(spec: JobSpec) -> int:
+    """Return the records after which a pay period is due by its length. Without that rule, they are all records."""
     if not spec.verification.num_audits:
-        return by_age
+        return count_rounds(spec, num_staffed=1)
     slot_steps = math.ceil(spec.training.steps / spec.parallelism.replicas)
-    by_length = math.ceil(slot_steps / (spec.verification.num_audits * spec.usual_update_steps))
-    return min(by_age, by_length)
+    return math.ceil(slot_steps / (spec.verification.num_audits * spec.usual_update_steps))
 
 
 def _round_seconds(spec: JobSpec) -> int:
     rounds = spec.rounds
-    return rounds.seconds + rounds.record_seconds
+    return rounds.seconds + rounds.wait_seconds

@@ -66,13 +66,16 @@ class Options(TrainOptions):
         metavar="ADDRESS",
         once=True,
     )
-    audit: job.AuditMode = option(
-        "sample", "Replay every round, which doubles the compute, or only flagged and drawn ones.", group=_PARTIES
+    audit: job.AuditMode | None = option(
+        None,
+        "Replay every update, or only flagged and drawn ones, which can let a backdoor through. "
+        "Default: all, but the quote stops if that more than doubles the time.",
+        group=_PARTIES,
     )
     num_audits: job.NumAudits | None = option(
         None,
-        "Random audits per slot. A pay period is due once it has 1/N of a slot's steps, and 0 turns that rule off. "
-        "Default: 5.",
+        "Settlements per slot, each after a random audit with --audit sample. Pay is due once it covers 1/N of a "
+        "slot's steps, and 0 turns that rule off. Default: 5.",
         group=_PARTIES,
         inherit="given",
         metavar="N",
@@ -172,6 +175,11 @@ class Options(TrainOptions):
         inherit="never",
         metavar="OWNER/NAME",
     )
+
+    @property
+    def audit_mode(self) -> job.AuditMode:
+        """The mode that a job with these options has."""
+        return self.audit or "all"
 
     def _find_conflicts(self) -> Iterator[str]:
         yield from super()._find_conflicts()

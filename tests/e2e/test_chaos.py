@@ -45,7 +45,7 @@ With `ROUNDS`, a record is overdue after 33 s. A request to a frozen coordinator
 """
 DATA: Final = Path(__file__).parents[2] / "examples" / "commands" / "train.jsonl"
 TRAINING: Final = (
-    f"--steps {STEPS} --batch-size 4 --microbatch-size 2 --learning-rate 0.0003 --bits 8 "
+    f"--steps {STEPS} --batch-size 4 --microbatch-size 2 --learning-rate 0.0003 --bits 8 --audit sample "
     "--eval-sequences 2 --eval-steps 20"
 )
 """At the default learning rate, rounds of one small step fail the loss check, and the job ends as damaged."""

@@ -32,7 +32,7 @@ from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
 from sentinel_market.protocol.listing import Machine
 from sentinel_market.protocol.market import Job, Terms
 from sentinel_market.protocol.messages import MAX_INDEX_BYTES
-from sentinel_market.protocol.pay_waits import count_replays
+from sentinel_market.protocol.pay_waits import count_replayed_steps
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, ProcessFailedError
 from sentinel_market.utils.files import exists
@@ -265,9 +265,7 @@ def _require_few_evaluations(spec: JobSpec) -> None:
 
 def _stated_replay_seconds(spec: JobSpec) -> float:
     """Return the time of all the job's replays, at the job file's `audit_seconds` and with its fewest replicas."""
-    steps = spec.training.steps
-    if not spec.audits_every_step:
-        steps = min(steps, count_replays(spec, spec.min_replicas, num_devices=1) * spec.usual_update_steps)
+    steps = count_replayed_steps(spec, spec.min_replicas, num_devices=1)
     return steps * spec.parallelism.stages * spec.rounds.audit_seconds / spec.training.local_steps
 
 

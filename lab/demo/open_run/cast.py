@@ -11,6 +11,7 @@ STAKE: Final = "10"
 SLOTS: Final = 16
 JOB_OPTIONS: Final = {
     "replicas": SLOTS,
+    "audit": "sample",
     "crowdfund": "1d",
     "title": "A tiny model that reads the manual",
     "steps": 3000,

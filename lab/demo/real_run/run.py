@@ -49,6 +49,7 @@ _POOL_OPTIONS: Final = (
     f"--replicas={REPLICAS}",
     f"--stages={STAGES}",
     f"--batch-size={BATCH_SIZE}",
+    "--audit=sample",
 )
 _FIRST_WORKERS: Final = tuple(f"worker-{number + 1}" for number in range(REPLICAS * STAGES))
 _NUM_WORKERS: Final = len(_FIRST_WORKERS) + 1

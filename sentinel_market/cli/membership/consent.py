@@ -124,7 +124,8 @@ def _worker_risks(chain: ChainClient, options: RoleOptions, stake: int) -> dict[
     max_reserved = stake if options.max_stake is None else min(stake, options.max_stake)
     return {
         "Held pay": (
-            "A job holds your pay until one random update has passed its audit. That is usually due after a fifth of "
+            "A job that replays every update holds your pay for up to an hour after its record. Any other job holds it "
+            "until one random update has passed its audit. That is usually due after a fifth of "
             f"the job or {_describe_period(MAX_PERIOD_SECONDS)}, whichever is sooner, and a queue of audits can add "
             "days. `sentinel status` says when it is due."
         ),

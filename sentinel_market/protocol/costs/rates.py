@@ -27,7 +27,7 @@ VERIFIER_ACCEPTED_PERCENT: Final = 80
 def planned_step_seconds(spec: JobSpec) -> float:
     """Return the time of a worker's step that the job's timeout implies, with the wait for a record."""
     rounds = spec.rounds
-    waiting = rounds.record_seconds / spec.usual_update_steps
+    waiting = rounds.wait_seconds / spec.usual_update_steps
     return rounds.step_seconds / STEP_TIMEOUT_FACTOR + waiting
 
 
@@ -45,7 +45,7 @@ def hourly_price(price: int, step_seconds: float) -> int:
 
 def planned_hourly_pay(spec: JobSpec, price: int) -> int:
     """Return a slot's pay for an hour, at the pace that the job file states for its median worker."""
-    return hourly_price(price * spec.usual_update_steps, spec.rounds.seconds + spec.rounds.record_seconds)
+    return hourly_price(price * spec.usual_update_steps, spec.rounds.seconds + spec.rounds.wait_seconds)
 
 
 def measure_hourly_pay(lease: Lease, recorded_at: int) -> int | None:

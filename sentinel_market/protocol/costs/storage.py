@@ -214,7 +214,8 @@ def temporary_disk_bytes(spec: JobSpec, stages: int = 1) -> int:
 
 def verifier_disk_bytes(spec: JobSpec) -> int:
     """Return the disk that a verifier needs for its blobs, pay periods, checkpoints and qualifying steps."""
-    # The verifier keeps the blobs of this round, and those of the previous round to audit flagged updates.
+    # The verifier keeps the blobs of this round. Under `sample` it also keeps those of the previous round, to audit
+    # flagged updates, and under `all` the updates that it has computed itself.
     shape = spec.parallelism
     stage_bytes = 2 * shape.replicas * round_bytes(spec)
     stage_bytes += len(spec.classes) * _qualifying_step_bytes(spec) + temporary_disk_bytes(spec, shape.stages)
@@ -234,19 +235,25 @@ def _samples_bytes(spec: JobSpec) -> int:
 
 def _periods_bytes(spec: JobSpec) -> int:
     """Return the disk for the updates that await a replay, each with its rows and its weights."""
-    training = spec.training
+    if spec.audits_every_step:  # Only the updates of the current round do, and their blobs are counted already.
+        return _shards_bytes(spec, spec.parallelism.replicas)
     # Just below the limit, every slot can still get a new account, which opens one more period.
     num_open = (OPEN_PERIODS_PER_SLOT + 1) * spec.num_slots
     num_flags = spec.parallelism.replicas + SPARE_FLAGS
-    num_kept = min(num_open + num_flags + _CHECKED_UPDATES, training.steps)
+    num_kept = min(num_open + num_flags + _CHECKED_UPDATES, spec.training.steps)
 
     # The replay of a pipeline needs the messages of the steps and of the update, but no blob.
     stage_bytes = step_messages_bytes(spec) + MESSAGE_BYTES if spec.parallelism.stages > 1 else round_bytes(spec)
     blobs = num_kept * spec.parallelism.stages * stage_bytes
     weights = num_kept * _tensor_bytes(spec, stages=1, bits=32)  # Each update may be from another round.
+    return blobs + weights + _shards_bytes(spec, num_kept)
+
+
+def _shards_bytes(spec: JobSpec, num_updates: int) -> int:
+    """Return the disk for the shards that this many updates read."""
+    training = spec.training
     shards_per_update = 1 + math.ceil(training.local_steps * training.batch_size / shard_rows(spec.model.seq_len))
-    num_shards = min(num_kept * shards_per_update, spec.data.shards)
-    return blobs + weights + num_shards * spec.data.shard_bytes
+    return min(num_updates * shards_per_update, spec.data.shards) * spec.data.shard_bytes
 
 
 def checkpoint_bytes(spec: JobSpec, stages: int = 1) -> int:

@@ -13,12 +13,12 @@ from typing import Final
 
 from sentinel_market.engine.config.spec import TrainSpec, loss_check_rows
 from sentinel_market.estimates.fitting import find_streaming, fit_workload, keeps_most_layers
-from sentinel_market.estimates.memory import keep_layers
+from sentinel_market.estimates.memory import choose_memory_plan, keep_layers
 from sentinel_market.estimates.step_time import Workload, count_evaluations, loading_seconds
 from sentinel_market.node.machine.memory import memory_plans
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Machine
-from sentinel_market.protocol.pay_waits import count_replays, count_rounds, list_priced_staffings
+from sentinel_market.protocol.pay_waits import count_replayed_steps, count_rounds, list_priced_staffings
 from sentinel_market.submitter.quoting.traffic import boundary_bytes_of, count_neighbours, state_bytes, update_bytes
 
 FIXED_STEP_SECONDS: Final = 0.02
@@ -66,6 +66,14 @@ class JobWorkload:
         plans = memory_plans(spec, verifier, "verifier")
         workload = fit_workload(spec, verifier, find_streaming(spec, verifier, plans, all_stages=True))
         return replace(workload, all_stages=True)
+
+    @cached_property
+    def replay_devices(self) -> int:
+        """The devices on which the verifier replays at once. Each needs a process of its own in the main memory."""
+        verifier = self.verifier
+        plans = memory_plans(self.spec, verifier, "verifier")
+        plan = choose_memory_plan(plans, host_bytes=verifier.host_bytes, device_bytes=verifier.gpu_bytes)
+        return max(1, min(verifier.num_devices, verifier.host_bytes // plan.host_bytes))
 
     # The worker's part of a round.
 
@@ -176,13 +184,42 @@ def working_seconds(spec: JobSpec, workloads: Sequence[JobWorkload], num_staffed
 
     stepping = full_rounds * max(count * item.step_seconds for count, item in zip(steps, workloads, strict=True))
     waiting = num_rounds * (max(item.exchange_seconds for item in workloads) + first.record_seconds(num_staffed))
-    # Replays never delay a record. Evaluations and uploads of checkpoints do so only if they fall behind.
-    verifying = num_rounds * first.merge_seconds(num_staffed) + count_evaluations(training) * first.evaluation_seconds
+    num_evaluations = count_evaluations(training)
+    if spec.audits_every_step:
+        usual = replay_wait_seconds(workloads, steps, num_staffed)
+        after_evaluation = replay_wait_seconds(workloads, steps, num_staffed, busy_seconds=first.evaluation_seconds)
+        # The first evaluation comes before the steps, and the last after them.
+        waiting += full_rounds * usual + max(0, num_evaluations - 2) * (after_evaluation - usual)
+    # Sampled replays never delay a record. Evaluations and uploads of checkpoints do so only if they fall behind.
+    verifying = num_rounds * first.merge_seconds(num_staffed) + num_evaluations * first.evaluation_seconds
     uploading = min(num_rounds, training.steps // rounds.checkpoint_steps) * first.checkpoint_seconds
     seconds = max(stepping + waiting, verifying, uploading, num_rounds * rounds.seconds if first.is_pool else 0)
-    if spec.audits_every_step:  # These audits come before their records.
-        seconds += training.steps * spec.parallelism.stages * first.replay_seconds
     return seconds + spec.num_saves * first.checkpoint_seconds
+
+
+def replay_wait_seconds(
+    workloads: Sequence[JobWorkload], steps: Sequence[int], num_staffed: int, *, busy_seconds: float = 0.0
+) -> float:
+    """Return how long the replays of `--audit all` go on after the last update of a round.
+
+    A device replays all stages of one replica, a step behind its workers. Further replicas wait for their turn.
+
+    Args:
+        steps: The steps in the update of each workload's worker.
+        busy_seconds: How long after the record the verifier is busy with an evaluation.
+    """
+    first = workloads[0]
+    delivered = followed = 0.0
+    replays = []
+    for item, count in zip(workloads, steps, strict=True):
+        replayed_step = item.spec.parallelism.stages * item.replay_seconds
+        replays.append(count * replayed_step)
+        delivered = max(delivered, item.update_seconds(count))
+        followed = max(followed, item.follow_seconds + count * item.step_seconds + replayed_step)
+    start = max(busy_seconds, min(item.follow_seconds + item.step_seconds for item in workloads))
+    turns = math.ceil(num_staffed / first.replay_devices)
+    replayed = start + max(*replays, turns * fmean(replays))
+    return max(0.0, max(followed, replayed) - delivered)
 
 
 def worker_seconds(spec: JobSpec, workload: JobWorkload) -> float:
@@ -203,10 +240,7 @@ def verifier_seconds(spec: JobSpec, workload: JobWorkload) -> float:
 def _verifier_seconds_in_class(spec: JobSpec, workload: JobWorkload) -> float:
     training = spec.training
     num_devices = workload.verifier.num_devices
-    num_replays = max(count_replays(spec, count, num_devices) for count in list_priced_staffings(spec))
-    replayed_steps = min(num_replays * spec.usual_update_steps, training.steps)
-    if spec.audits_every_step:
-        replayed_steps += training.steps
+    replayed_steps = max(count_replayed_steps(spec, count, num_devices) for count in list_priced_staffings(spec))
     return (
         replayed_steps * spec.parallelism.stages * workload.replay_seconds
         + count_rounds(spec, spec.min_replicas) * workload.merge_seconds(spec.min_replicas)

@@ -3,6 +3,7 @@
 Nobody verifies a listing, so the rules keep a single false listing from setting the budget or the stake.
 """
 
+import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -82,7 +83,14 @@ class Ranking:
 
 def rank_verifiers(request: JobRequest, verifiers: Ranking, workload: Workload) -> Ranking:
     """Put the idle verifiers first, and then the cheap ones. Verifiers of similar cost keep their order of load."""
-    costs = {item: _standard_cost(workload, item.machine, item.hourly_price) for item in verifiers.listings}
+    options = request.options
+
+    def cost(item: Listing) -> float:
+        # With `--audit all`, the workers wait while the replicas take turns on the verifier's devices.
+        turns = math.ceil(options.replicas / item.machine.num_devices) if options.audit_mode == "all" else 1
+        return turns * _standard_cost(workload, item.machine, item.hourly_price)
+
+    costs = {item: cost(item) for item in verifiers.listings}
     tolerated = _LOAD_TOLERANCE * min(costs.values())
 
     def sort_key(item: Listing) -> tuple[bool, bool, float]:

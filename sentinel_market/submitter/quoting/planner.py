@@ -236,10 +236,14 @@ def _require_acceptable(request: JobRequest, plan: JobPlan) -> None:
     duration = pricing.default_duration(plan)
     max_duration = market.bounds.max_duration
     if request.options.deadline_hours is None and duration > max_duration:
+        excess = f"a deadline of {format_duration(duration)}, and this network allows {format_duration(max_duration)}"
+        if spec.audits_every_step and plan.workload.replay_devices <= spec.min_replicas:  # More workers would wait.
+            raise ConfigError(
+                f"the job needs {excess}; use fewer --tokens, a verifier with more devices, or --audit sample"
+            )
         raise ConfigError(
-            f"with only {spec.min_replicas} of its {spec.parallelism.replicas} workers, the job needs a deadline of "
-            f"{format_duration(duration)}, and this network allows {format_duration(max_duration)}; use more "
-            "--replicas or fewer --tokens, or set --deadline-hours if you can count on more workers"
+            f"with only {spec.min_replicas} of its {spec.parallelism.replicas} workers, the job needs {excess}; "
+            "use more --replicas or fewer --tokens, or set --deadline-hours if you can count on more workers"
         )
 
 

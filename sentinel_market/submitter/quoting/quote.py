@@ -1,7 +1,6 @@
 """Makes a quote from a prepared run and the state of a network. A job that cannot run gets no quote."""
 
 import json
-import math
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final
@@ -11,12 +10,11 @@ from sentinel_market.engine.values.tensors import digest_tensors
 from sentinel_market.estimates.sizes import download_bytes
 from sentinel_market.protocol.job import JobSpec, TokenizerSection
 from sentinel_market.protocol.market import Job, Terms
-from sentinel_market.protocol.pay_waits import replay_seconds
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.posting.tokenizer import pack_tokenizer
-from sentinel_market.submitter.quoting.job_time import JobWorkload, start_seconds
+from sentinel_market.submitter.quoting.audit_mode import plan_audited_job
+from sentinel_market.submitter.quoting.job_time import JobWorkload
 from sentinel_market.submitter.quoting.opening import PoolPlan, plan_pool, require_ended
-from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import estimate_cost, plan_terms, total_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, MarketState
 from sentinel_market.submitter.quoting.summary import computing_share, describe_job
@@ -32,8 +30,8 @@ from sentinel_market.utils.text import format_duration, format_gigabytes
 _MIN_COMPUTING_SHARE: Final = 0.1
 _NEGLIGIBLE_SECONDS: Final = 600
 """A shorter job gets no warning if its workers mostly wait."""
-# Two requests ask for the same job if they agree in the trainer's options and in these options of the market.
-_IN_FINGERPRINT: Final = ("audit", "num_audits", "keep_history")
+# Two requests ask for the same job if they agree in the trainer's options, the audit mode and these options.
+_IN_FINGERPRINT: Final = ("num_audits", "keep_history")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -78,7 +76,7 @@ class Quote(TrainPlan):
     @property
     def seconds(self) -> int:
         """The estimated duration once all workers are there and have loaded the model."""
-        return math.ceil(start_seconds(self.spec, self.workload) + self.workload.chain_seconds + self.plan.seconds)
+        return self.plan.total_seconds
 
     def __str__(self) -> str:
         additions = describe_job(self.request, self.plan, self.terms, seconds=self.seconds)
@@ -119,7 +117,8 @@ def make_quote(
             may find a newer checkpoint.
 
     Raises:
-        UserError: No machines that are online can take the job, or an option is outside the network's bounds.
+        UserError: No machines that are online can take the job, an option is outside the network's bounds, or the
+            user has to choose an audit mode.
     """
     model = run.request.model
     restriction = hub_restriction(model)
@@ -129,7 +128,7 @@ def make_quote(
     if earlier:
         request = replace(request, absent_verifier=earlier.absent_verifier, uploads_start=bool(earlier.blobs))
     options = request.options
-    plan = plan_job(request)
+    plan = plan_audited_job(request)
     tokenizer = pack_tokenizer(model, run.source) if options.crowdfund else b""
     if tokenizer:
         section = TokenizerSection(digest=digest_blob(tokenizer), size=len(tokenizer))
@@ -149,7 +148,7 @@ def make_quote(
         **vars(completed),
         terms=terms,
         plan=plan,
-        fingerprint=_fingerprint(run, job, derived),
+        fingerprint=_fingerprint(run, options, job, derived),
         earlier_job=job,
         pool=pool,
     )
@@ -168,16 +167,15 @@ def quote_continuation(
     )
 
 
-def _fingerprint(run: PreparedRun, earlier_job: Job | None, derived: Collection[str]) -> str:
+def _fingerprint(run: PreparedRun, options: Options, earlier_job: Job | None, derived: Collection[str]) -> str:
     """Return the digest of the model, the data, the options, and the checkpoint to start from."""
     request = run.request
     model = run.request.model
     origin = earlier_job.id if earlier_job else request.start.checkpoint
     if run.adapter is not None:
         origin = digest_tensors(run.adapter.tensors)
-    options = request.options
     settings = options.result_values() | {name: getattr(options, name) for name in _IN_FINGERPRINT}
-    settings |= dict.fromkeys(derived)
+    settings |= {"audit": options.audit_mode} | dict.fromkeys(derived)
     content = [model.name, model.revision, model.architecture, asdict(request.data), origin, settings]
     return digest_blob(json.dumps(content, sort_keys=True).encode())
 
@@ -218,9 +216,7 @@ def _check_times(plan: JobPlan, terms: Terms, market: MarketState) -> list[str]:
             "One machine of your own may be faster."
         )
     spec = plan.spec
-    seconds = spec.rounds.record_seconds + plan.workload.evaluation_seconds
-    if spec.audits_every_step:
-        seconds += spec.parallelism.replicas * replay_seconds(spec)
+    seconds = spec.rounds.wait_seconds + plan.workload.evaluation_seconds
     if seconds > market.grace_period:
         warnings.append(
             f"Checking a round can take {format_duration(seconds)}, and this network's grace period is "

@@ -1,5 +1,6 @@
 """The input (`JobRequest`) and the output (`JobPlan`) of the planner, which chooses a job's machines and settings."""
 
+import math
 from dataclasses import dataclass, field
 from functools import cached_property
 
@@ -10,7 +11,7 @@ from sentinel_market.protocol.job import JobSpec, is_slashable
 from sentinel_market.protocol.limits import DEFAULT_CAPS, StorageCaps
 from sentinel_market.protocol.listing import ListedRole, Listing
 from sentinel_market.submitter.options import Options
-from sentinel_market.submitter.quoting.job_time import JobWorkload, working_seconds
+from sentinel_market.submitter.quoting.job_time import JobWorkload, start_seconds, working_seconds
 from sentinel_market.train.planning.plan import TrainRequest
 
 
@@ -124,6 +125,11 @@ class JobPlan:
     def seconds(self) -> float:
         """The estimated training time, in seconds."""
         return self._estimate_seconds(self.spec.parallelism.replicas)
+
+    @property
+    def total_seconds(self) -> int:
+        """The estimated duration once all workers are there and have loaded the model."""
+        return math.ceil(start_seconds(self.spec, self.workload) + self.workload.chain_seconds + self.seconds)
 
     @cached_property
     def longest_seconds(self) -> float:

@@ -10,6 +10,7 @@ from sentinel_market.node.machine.memory import list_memory_plans
 from sentinel_market.protocol.costs.rates import STEP_TIMEOUT_FACTOR
 from sentinel_market.protocol.costs.storage import evidence_bytes
 from sentinel_market.protocol.job import (
+    MAX_REPLAY_WAIT_SECONDS,
     JobSpec,
     PortableSection,
     RoundsSection,
@@ -25,7 +26,7 @@ from sentinel_market.protocol.limits import (
 from sentinel_market.protocol.settlement import PERIODS_PER_SLOT
 from sentinel_market.protocol.steps import FIRST_UPLOAD_SHARE
 from sentinel_market.submitter.options import Options
-from sentinel_market.submitter.quoting.job_time import JobWorkload
+from sentinel_market.submitter.quoting.job_time import JobWorkload, replay_wait_seconds
 from sentinel_market.submitter.quoting.request import JobRequest
 from sentinel_market.submitter.quoting.traffic import DAY_SECONDS
 from sentinel_market.train.options import given_or
@@ -87,7 +88,7 @@ def write_job(request: JobRequest, workload: JobWorkload) -> JobSpec:
 def choose_round_steps(steps: int, optimizer: Optimizer, replicas: int = 1) -> int:
     """Return the most steps in a replica's default round, if the job has this many steps.
 
-    The job gets 20 rounds, because about five of each slot are replayed whole. It gets fewer if rounds would be so
+    The job gets 20 rounds, because `--audit sample` replays five of each slot. It gets fewer if rounds would be so
     short that the restarts of the inner optimizer raise the loss. Several replicas meet only between two rounds, so
     they give up their 20 rounds for no more steps than AdamW needs.
     """
@@ -134,7 +135,8 @@ def _make_job(workload: JobWorkload, options: Options, steps: int) -> JobSpec:
     is_filled = workload.update_seconds(steps + 1) > (options.round_seconds or _MIN_ROUND_SECONDS)
     pace = _MAX_PACE if options.replicas > 1 and is_filled else 1
     workload = _with_training(workload, local_steps=options.local_steps or pace * steps)
-    verification = VerificationSection(audit=options.audit, num_audits=given_or(options.num_audits, PERIODS_PER_SLOT))
+    num_audits = given_or(options.num_audits, PERIODS_PER_SLOT)
+    verification = VerificationSection(audit=options.audit_mode, num_audits=num_audits)
     rounds = plan_rounds(workload, options, steps)
     return JobSpec.from_train_spec(workload.spec, rounds=rounds, verification=verification)
 
@@ -152,8 +154,10 @@ def plan_rounds(workload: JobWorkload, options: Options, steps: int) -> RoundsSe
     seconds = options.round_seconds or min(max(shortest, math.ceil(needed)), MAX_ROUND_SECONDS)
     steps = workload.count_update_steps(seconds)
     record_seconds = workload.record_seconds(replicas)
+    replay_wait = replay_wait_seconds([workload], [steps], replicas) if options.audit_mode == "all" else 0
 
-    checkpoint_rounds = _choose_checkpoint_rounds(workload, workload.update_seconds(steps) + record_seconds)
+    round_seconds = workload.update_seconds(steps) + replay_wait + record_seconds
+    checkpoint_rounds = _choose_checkpoint_rounds(workload, round_seconds)
     checkpoint_steps = options.checkpoint_steps or min(training.steps, checkpoint_rounds * replicas * steps)
     catch_up = workload.catch_up_seconds(1 + math.ceil(min(checkpoint_steps, training.steps) / (replicas * steps)))
     step_timeout = max(
@@ -168,6 +172,7 @@ def plan_rounds(workload: JobWorkload, options: Options, steps: int) -> RoundsSe
         timeout_seconds=options.timeout_seconds or min(timeout, STALL_TIMEOUT_SECONDS),
         audit_seconds=min(max_wait, int(training.local_steps * workload.replay_seconds)),
         record_seconds=min(max_wait, math.ceil(record_seconds)),
+        replay_wait_seconds=min(int(replay_wait), MAX_REPLAY_WAIT_SECONDS),
         checkpoint_steps=checkpoint_steps,
         keep_history=options.keep_history,
     )

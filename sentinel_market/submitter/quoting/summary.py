@@ -136,11 +136,13 @@ def _describe_pay_waits(plan: JobPlan) -> list[str]:
     """Return how long a job's pay is held, and a note if its verifier has fewer devices than advised."""
     spec = plan.spec
     num_devices = plan.verifier.machine.num_devices
-    sentences = [
-        f"A worker waits about {format_duration(pay_wait_seconds(spec, num_devices))} for its pay.",
+    sentences = [f"A worker waits about {format_duration(pay_wait_seconds(spec, num_devices))} for its pay."]
+    if spec.audits_every_step:
+        return sentences
+    sentences.append(
         f"Settling goes on for about {format_duration(settling_seconds(spec, num_devices))} after the end, "
-        "but you can pull the result before.",
-    ]
+        "but you can pull the result before."
+    )
     if spec.num_slots > SLOTS_PER_DEVICE * num_devices:
         sentences.append(
             f"The verifier has {format_count(num_devices, 'device')} for {spec.num_slots} slots, and one card for "
@@ -153,6 +155,12 @@ def _describe_audits(plan: JobPlan, market: MarketState) -> list[str]:
     spec = plan.spec
     if spec.audits_every_step:
         sentences = ["Every step is audited: the verifier replays it bit for bit."]
+        num_devices = plan.workload.replay_devices
+        if spec.num_slots > num_devices:
+            sentences.append(
+                f"It repeats the work of {spec.num_slots} workers on {format_count(num_devices, 'device')}, "
+                f"so a round waits about {format_duration(spec.rounds.replay_wait_seconds)} for the replays."
+            )
     else:
         num_replays = count_replays(spec, spec.parallelism.replicas, plan.verifier.machine.num_devices)
         sentences = [

@@ -150,7 +150,7 @@ def test_the_chain_takes_the_quoted_budget_and_returns_all_but_the_fees_at_the_d
     chain = sam.market.chain
     assert MarketState.from_network(chain.network, chain.deployment) == replace(TEST_MARKET, **PRICES)
     sam.publish(sam.market.party(), "worker")
-    quote = sam.quote(Options(price="0.0123456789", stages=2, deadline_hours=0.2))
+    quote = sam.quote(Options(price="0.0123456789", stages=2, audit="sample", deadline_hours=0.2))
     job = sam.post(quote)
     assert sam.wallet() == FUNDS - quote.budget
     accept_job(job.history().job.id, sam.verifier)
@@ -267,7 +267,7 @@ def test_waits_and_the_reasons_of_skipping_workers_reach_the_terminal(sam: Submi
 @pytest.mark.parametrize("sam", [{"contact_seconds": 15}], indirect=True)
 def test_one_command_continues_a_job_whose_verifier_is_gone(sam: Submitter) -> None:
     market, first = sam.market, sam.market.start_verifier(sam.verifier)
-    job = sam.client.post(sam.quote(Options(steps=20, local_steps=2, num_audits=0)))
+    job = sam.client.post(sam.quote(Options(steps=20, local_steps=2, audit="sample", num_audits=0)))
     job_id = job.history().job.id
     assert market.job(job_id).is_accepted
     market.start_worker()

@@ -41,7 +41,7 @@ from tests.integration.submitter.test_client import FUNDS, Submitter, sam, senti
 
 pytestmark = pytest.mark.chain
 DAY = 86_400
-OPEN: dict[str, Any] = {"crowdfund": "2d", "title": "Sums"}
+OPEN: dict[str, Any] = {"crowdfund": "2d", "title": "Sums", "audit": "sample"}
 
 
 @pytest.fixture

@@ -38,7 +38,7 @@ pytestmark = pytest.mark.chain
 FOLDER = Path("model")
 AUDIT_KEY = derive_key(b"secret", "test")
 PASSED, FAILED, _, DAMAGED = Outcome
-JOB: dict[str, Any] = {"steps": 4, "replicas": 2, "local_steps": 1, "keep_history": True}
+JOB: dict[str, Any] = {"steps": 4, "replicas": 2, "local_steps": 1, "keep_history": True, "audit": "sample"}
 FALSE_UPDATE = "1 update failed its replay"
 
 

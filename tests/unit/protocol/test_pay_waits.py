@@ -4,10 +4,16 @@ from dataclasses import replace
 
 import pytest
 
-from sentinel_market.protocol.costs import fees
+from sentinel_market.protocol.costs import fees, rates
 from sentinel_market.protocol.costs.storage import verifier_disk_bytes
 from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
-from sentinel_market.protocol.pay_waits import count_periods, count_replays, pay_wait_seconds, settling_seconds
+from sentinel_market.protocol.pay_waits import (
+    count_periods,
+    count_replayed_steps,
+    count_replays,
+    pay_wait_seconds,
+    settling_seconds,
+)
 from sentinel_market.protocol.rounds import max_record_seconds, max_stall_seconds
 from sentinel_market.protocol.settlement import MAX_PERIOD_SECONDS
 from tests.unit.protocol.support import make_spec
@@ -66,3 +72,46 @@ def test_time_limits_allow_for_the_wait_of_a_record_without_work() -> None:
     spec = make_swarm(20, audit_seconds=0)
     assert max_stall_seconds(spec) >= ROUND + spec.max_wait_seconds
     assert max_record_seconds(spec, 0) >= ROUND + spec.rounds.timeout_seconds
+
+
+def replay_all(spec: JobSpec) -> JobSpec:
+    return replace(spec, verification=replace(spec.verification, audit="all"))
+
+
+@pytest.mark.parametrize(
+    ("spec", "seconds", "num_settlements"),
+    [
+        pytest.param(make_swarm(10), 2 * ROUND, 5, id="a fifth of the job"),
+        pytest.param(make_swarm(200), ROUND + 3600, 50, id="an hour"),
+        pytest.param(make_swarm(3, num_audits=0), 3 * ROUND, 1, id="the end"),
+    ],
+)
+def test_proven_pay_waits_for_no_replay_but_for(spec: JobSpec, seconds: int, num_settlements: int) -> None:
+    assert pay_wait_seconds(replay_all(spec)) == seconds
+    assert fees.count_settling_transactions(replay_all(spec), 8) == 8 * num_settlements
+    assert settling_seconds(replay_all(spec)) == 0
+
+
+def test_replaying_all_replays_each_step_once() -> None:
+    spec = make_swarm(200)
+    assert count_replayed_steps(replay_all(spec), 8, 1) == 8 * 200
+    assert count_replayed_steps(spec, 8, 1) == 8 * 5
+
+
+def test_a_wait_for_replays_lowers_the_planned_hourly_pay() -> None:
+    spec = replay_all(make_swarm(10))
+    waiting = replace(spec, rounds=replace(spec.rounds, replay_wait_seconds=ROUND))
+    assert (rates.planned_hourly_pay(spec, ROUND), rates.planned_hourly_pay(waiting, ROUND)) == (3600, 1800)
+
+
+def test_a_verifier_that_replays_all_keeps_nothing_of_earlier_rounds() -> None:
+    short, long = make_swarm(1), make_swarm(200)
+    assert verifier_disk_bytes(replay_all(short)) == verifier_disk_bytes(replay_all(long)) < verifier_disk_bytes(short)
+
+
+def test_a_job_file_without_a_wait_for_replays_keeps_its_bytes_and_its_mode() -> None:
+    spec = make_swarm(10)
+    assert b"replay_wait" not in spec.to_bytes()
+    assert not spec.audits_every_step
+    waiting = replace(spec, rounds=replace(spec.rounds, replay_wait_seconds=7))
+    assert JobSpec.from_archive(waiting.to_bytes()) == waiting

@@ -19,7 +19,9 @@ def test_the_start_fee_pays_for_the_first_evaluation() -> None:
 
 
 def test_evaluations_that_hold_up_the_rounds_are_timed_or_refused() -> None:
-    rare, frequent = (plan_job(make_portable_request(batch_size=1, eval_steps=steps)) for steps in (10_000, 10))
+    rare, frequent = (
+        plan_job(make_portable_request(batch_size=1, eval_steps=steps, audit="sample")) for steps in (10_000, 10)
+    )
     assert frequent.seconds > 2 * rare.seconds
     request = make_portable_request(batch_size=1, eval_sequences=2000)
     with pytest.raises(ConfigError, match="--eval-sequences"):

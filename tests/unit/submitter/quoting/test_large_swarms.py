@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from lab.bench.forecasts import PRICED_JOBS, format_needs, format_prices, plan_forecast
+from lab.bench.forecasts import PRICED_JOBS, format_choice, format_needs, format_prices, plan_forecast
 from sentinel_market.engine.stages.checks import require_trainable_spec
 from sentinel_market.node.machine.judges import list_able_judges
 from sentinel_market.node.machine.memory import find_shortage
@@ -103,12 +103,20 @@ def test_a_pool_keeps_its_batch_if_that_fits_or_none_does(name: str) -> None:
 
 
 def test_the_forecasts_have_the_calculated_tables() -> None:
-    for table in (format_prices(), format_needs()):
+    for table in (format_prices(), format_choice(), format_needs()):
         assert table in FORECASTS.read_text(), f"the table is now:\n{table}"
 
 
-def test_lora_on_8b_costs_about_twice_the_rent() -> None:
+def test_lora_on_8b_replays_every_update_within_two_hours() -> None:
     request, plan = plan_forecast(PRICED_JOBS["LoRA on 8B, native"])
+    assert plan.spec.audits_every_step
+    assert plan.total_seconds <= 2 * 3600
+    assert estimate_job(request, plan).price <= 3.80
+    require_accepted(request, plan)
+
+
+def test_sampled_lora_on_8b_costs_about_twice_the_rent() -> None:
+    request, plan = plan_forecast(PRICED_JOBS["LoRA on 8B, sampled"])
     assert estimate_job(request, plan).price <= 2.1 * estimate_rent(request).price
     require_accepted(request, plan)
 

@@ -49,7 +49,7 @@ def test_defaults(epochs: int) -> None:
     assert validation_passes >= 3
     assert validation_passes * training.eval_sequences / 2 <= training.steps * training.batch_size / 10
     assert training.bits == 8
-    assert quoted.spec.verification.audit == "sample"
+    assert quoted.spec.verification.audit == "all"
     assert quoted.spec.verification.num_audits == 5
     assert plan(epochs=epochs, optimizer="adamw").spec.training == replace(training, local_steps=0)
 
@@ -101,7 +101,7 @@ def test_a_slow_audit_does_not_set_the_size_of_a_step(base: Path) -> None:
 
 
 def test_the_summary_says_what_a_person_must_know(base: Path) -> None:
-    quoted = quote(base, verifier=VERIFIERS[1])
+    quoted = quote(base, verifier=VERIFIERS[1], audit="sample")
     assert max(map(len, str(quoted).splitlines())) <= 80
     for part in (
         "LoRA",
@@ -113,7 +113,9 @@ def test_the_summary_says_what_a_person_must_know(base: Path) -> None:
     ):
         assert part in summary_text(quoted)
     workers = [worker.account for worker in NETWORK.list_online("worker")]
-    pipeline = summary_text(quote(base, method="full", stages=2, local_steps=1, steps=86, allowed_workers=workers))
+    shape = {"method": "full", "stages": 2, "local_steps": 1, "steps": 86, "allowed_workers": workers}
+    assert "the work of 2 workers on 1 device" in summary_text(quote(base, **shape, audit="all"))
+    pipeline = summary_text(quote(base, **shape, audit="sample"))
     for part in ("5 audits in all", "stays frozen"):
         assert part in pipeline
     assert "the workers that you allow" in pipeline

@@ -90,9 +90,9 @@ def test_short_periods_get_a_warning() -> None:
         planned, market = plan_job(request), replace(request.market, grace_period=grace_period)
         return " ".join(_check_times(planned, plan_terms(planned, request.options, market), market))
 
-    assert not warnings(3 * 3600)
+    assert not warnings(3 * 3600, audit="sample")
     assert "grace period" in warnings(600, audit="all")
-    assert "--deadline-hours" in warnings(3 * 3600, deadline_hours=1)
+    assert "--deadline-hours" in warnings(3 * 3600, deadline_hours=1, audit="sample")
 
 
 def test_a_job_file_leaves_out_an_audit_time_of_zero() -> None:

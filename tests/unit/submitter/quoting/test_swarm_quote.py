@@ -178,7 +178,10 @@ def test_the_stake_is_a_days_pay_of_a_slot_and_can_be_raised_to_its_whole_pay(ho
 
 @pytest.mark.slow
 def test_too_few_devices_get_a_note_and_delay_only_the_pay() -> None:
-    few, enough = (quote(replicas=16, local_steps=5, steps=1600, market=network(num_devices=count)) for count in (1, 2))
+    few, enough = (
+        quote(replicas=16, local_steps=5, steps=1600, audit="sample", market=network(num_devices=count))
+        for count in (1, 2)
+    )
     assert "1 device for 16 slots, and one card for 8 slots is advised" in summary_text(few)
     assert "is advised" not in summary_text(enough)
     assert (few.spec, few.seconds) == (enough.spec, enough.seconds)
@@ -308,7 +311,7 @@ def test_only_a_local_run_needs_more_memory_for_more_replicas(home: JobPlan) -> 
 
 @pytest.mark.slow
 def test_the_summary_shows_the_swarm() -> None:
-    local = quote(replicas=4, local_steps=5, steps=400, batch_size=2)
+    local = quote(replicas=4, local_steps=5, steps=400, batch_size=2, audit="sample")
     batch = f"global batch is {4 * local.spec.training.batch_size} sequences"
     waits = (
         f"{format_duration(pay_waits.pay_wait_seconds(local.spec))} for its pay",
