@@ -25,13 +25,13 @@ class People:
     """The organizer, the backers and the volunteers. Their commands create keys, and get money from the faucet.
 
     Attributes:
-        cheats: The names of the workers that may fail, because a worker exits when it is banned.
+        may_fail: The names of the commands that may fail, such as a worker that exits when it is banned.
     """
 
     def __init__(self, network: LabNetwork) -> None:
         self.network = network
         self.join_line = network.folder.join_line_file.read_text().strip()
-        self.cheats: set[str] = set()
+        self.may_fail: set[str] = set()
         self._sleeping: dict[str, list[psutil.Process]] = {}
 
     def get_home(self, name: str) -> Path:
@@ -68,7 +68,7 @@ class People:
         """Start `sentinel join` on a volunteer's machine."""
         name = volunteer.name
         if volunteer.fate == "cheats":
-            self.cheats.add(name)
+            self.may_fail.add(name)
         words = ["join", self.join_line, f"--name={name}", f"--stake={STAKE}", "--device=cpu", "--min-pay=0", "--yes"]
         self.network.start_stranger(name, ["lab.demo.open_run.machine", name, *words], num_peers=NUM_PEERS)
 
@@ -101,8 +101,8 @@ class People:
             self.wake(name)
 
     def require_alive(self) -> None:
-        """Raise FatalError if a command has failed, unless it is a cheat's."""
-        self.network.require_alive(except_for=self.cheats)
+        """Raise FatalError if a command has failed, unless it is in `may_fail`."""
+        self.network.require_alive(except_for=self.may_fail)
 
     def wait_for[T](self, find: Callable[[], T | None], what: str) -> T:
         """Return the first true result of `find`. Raises FatalError if a command fails, or after ten minutes."""

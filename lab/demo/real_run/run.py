@@ -190,7 +190,7 @@ class RealRun:
         """Let a worker of the middle stage lie, and replace that worker once it is slashed."""
         lease, cheat = self._choose_worker(history, stage=STAGES // 2)
         self._summary.cheat = cheat
-        self._people.cheats.add(cheat)
+        self._people.may_fail |= {cheat, ORGANIZER}  # The cheat can taint the job.
         self._people.send_signal(cheat, signal.SIGUSR1)
         self._tell(f"{cheat} will negate its activations from its next round on. The verifier is not told.")
         self._train_until(history, self._steps + 1)
@@ -221,7 +221,10 @@ class RealRun:
 
     def _collect(self, history: JobHistory) -> None:
         people = self._people
-        self._wait(lambda: self._network.exit_code(ORGANIZER) == 0, "the organizer's result")
+        self._wait(lambda: self._network.exit_code(ORGANIZER) is not None, "the organizer's result")
+        expected = FatalError.exit_code if history.verdict.state == "tainted" else 0
+        if self._network.exit_code(ORGANIZER) != expected:
+            raise FatalError(f"the organizer's command has failed; see {self._folder / 'logs'}")
         backer = next(reversed(BACKERS))
         self._run(backer, "job", "pull", history.job.number, self._folder / PIPELINES)
         self._run(backer, "model", "verify", self._folder / PIPELINES, "--chain")

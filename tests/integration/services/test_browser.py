@@ -303,7 +303,7 @@ def test_a_job_of_one_worker_shows_a_stall_a_drop_and_its_success(market: Market
     browser.run("waitForText", "185 of 200", "last 5 rounds", "Merged", "Workers' pay")
     browser.run("checkLayout", "job-one-worker", 1)
     close_round(job_id, verifier, lease, 15, last=True)
-    browser.run("waitForText", "Finished", "The job is a success, because the pay for 200 of 200 steps was released.")
+    browser.run("waitForText", "Finished", "Job 1 is a success, because the pay for 200 of 200 steps was released.")
     browser.run("assertNoProblems")
 
 
