@@ -12,7 +12,7 @@ Steps are real, on a tiny model in this process.
 """
 
 import threading
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from concurrent.futures import Executor, Future
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
@@ -39,7 +39,7 @@ from sentinel_market.engine.values.codecs.gradients import quantize_gradient
 from sentinel_market.engine.values.gradient import MicrobatchOutput
 from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.node.job.catch_up import CheckpointSource
-from sentinel_market.node.job.presence import Presence, send_status
+from sentinel_market.node.job.presence import Presence
 from sentinel_market.node.job.session import JobSession
 from sentinel_market.node.job.snapshot import JobSnapshot, poll_job
 from sentinel_market.node.participant import Participant
@@ -61,7 +61,7 @@ from sentinel_market.protocol.messages import (
 )
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.protocol.signing import SigningKey
-from sentinel_market.protocol.status import State
+from sentinel_market.protocol.status import Progress, State
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError
 from sentinel_market.verification.claims import StepClaim, digest_claim
@@ -109,8 +109,16 @@ _build_model = cache(StageModel)
 _chats = cache(chats)
 
 
+@cache
+def _cache_models(build: Any, _owner: Hashable) -> Any:
+    return cache(build.__wrapped__)
+
+
 class LocalStage(Stage):
     """A stage in this process, in place of a `RemoteStage`.
+
+    Args:
+        owner: The stages of one owner share their models, which is faster. A model keeps only one paused replay.
 
     Attributes:
         lie: Changes its outputs while it is set.
@@ -118,9 +126,11 @@ class LocalStage(Stage):
         seconds_per_run: Each adds this to `compute_seconds`.
     """
 
-    def __init__(self, spec: JobSpec, stage: int) -> None:
+    def __init__(self, spec: JobSpec, stage: int, owner: Hashable = None) -> None:
         options = {"portable": True} if spec.compute_class.is_portable else {}
-        self._model = model = _build_model(spec.model, stage, spec.parallelism.stages, **options)
+        arguments = spec.model, stage, spec.parallelism.stages
+        build = _build_model if owner is None else _cache_models(_build_model, owner)
+        self._model = model = build(*arguments, **options)
         super().__init__(model.section, stage, model.num_stages, model.specs)
         self.process = SimpleNamespace(spec=spec)
         self.lie: Lie | None = None
@@ -195,9 +205,11 @@ class ReplayQueue(Executor):
 
     def __init__(self) -> None:
         self.is_held = False
+        self.num_submitted = 0
         self.waiting: list[tuple[Future[Any], Callable[[], Any]]] = []
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        self.num_submitted += 1
         self.waiting.append((Future(), partial(function, *args, **kwargs)))
         return self.waiting[-1][0]
 
@@ -224,7 +236,7 @@ class Verifier:
     def __init__(self, job: ScriptedJob, participant: Participant) -> None:
         self.participant = participant
         self._storage = job.storage
-        self.stages_by_class = job.build_stages_by_class()
+        self.stages_by_class = job.build_device(0)
         self.stages = self.stages_by_class[job.spec.compute_class.id]
         self.session = SteppedSession(participant, job.id, job.spec)
         self.presence = Presence(participant, job.id, "verifier")
@@ -242,7 +254,7 @@ class Verifier:
             ),
             main_device=ReplayDevice(self.stages_by_class),
             replay_threads=self.replays,
-            spare_devices=[ReplayDevice(job.build_stages_by_class()) for _ in range(job.num_spare_devices)],
+            spare_devices=[ReplayDevice(job.build_device(1 + index)) for index in range(job.num_spare_devices)],
             is_pool=job.is_pool,
         )
         self.loop = JobVerifier(self.context)
@@ -293,6 +305,7 @@ class ScriptedJob:
         num_spare_devices: The devices on which that loop only replays.
         workers: The participant of each lease.
         worker_states: The status that each lease keeps renewing. One without an entry is out of contact.
+        worker_progress: The progress in each of those statuses, if any.
         worker_reasons: The reason in each of those statuses, if any.
         portable_slots: The slots of a mixed job whose workers compute and sign in the portable class.
     """
@@ -360,6 +373,7 @@ class ScriptedJob:
         self.verifier: Verifier | None = None
         self.workers: dict[LeaseId, Participant] = {}
         self.worker_states: dict[LeaseId, State] = {}
+        self.worker_progress: dict[LeaseId, Progress] = {}
         self.worker_reasons: dict[LeaseId, str] = {}
         self.portable_slots = set(portable_slots)
         self._stages_by_class = self.build_stages_by_class()
@@ -383,9 +397,15 @@ class ScriptedJob:
     def build_stages(self) -> list[LocalStage]:
         return [LocalStage(self.spec, stage) for stage in range(self.spec.parallelism.stages)]
 
-    def build_stages_by_class(self) -> dict[str, list[LocalStage]]:
+    def build_stages_by_class(self, owner: Hashable = None) -> dict[str, list[LocalStage]]:
         indices = range(self.spec.parallelism.stages)
-        return {spec.compute_class.id: [LocalStage(spec, stage) for stage in indices] for spec in self.spec.by_class}
+        return {
+            spec.compute_class.id: [LocalStage(spec, stage, owner) for stage in indices] for spec in self.spec.by_class
+        }
+
+    def build_device(self, index: int) -> dict[str, list[LocalStage]]:
+        """Return the stages of a verifier's device. With `--audit all`, a replay stays paused on it between polls."""
+        return self.build_stages_by_class((self.id, index) if self.spec.audits_every_step else None)
 
     def find_spec(self, lease: LeaseId) -> JobSpec:
         """Return the job in the class that a worker takes now."""
@@ -462,8 +482,9 @@ class ScriptedJob:
             self._poll(0.0)
             quiet_polls = quiet_polls + 1 if self._count_changes() == before else 0
 
-    def _count_changes(self) -> tuple[int, int, int]:
-        return len(self.storage.feed), len(self.records), self.chain.get_job(self.id).payroll.steps.held
+    def _count_changes(self) -> tuple[int, ...]:
+        num_replays = self.verifier.replays.num_submitted if self.verifier else 0
+        return len(self.storage.feed), len(self.records), self.chain.get_job(self.id).payroll.steps.held, num_replays
 
     def wait(self, seconds: int) -> None:
         """Let time pass, with a poll of the verifier in each second."""
@@ -485,7 +506,10 @@ class ScriptedJob:
 
     def _poll(self, seconds: float) -> None:
         for lease, state in self.worker_states.items():
-            send_status(self.workers[lease], self.id, "worker", state, self.worker_reasons.get(lease, ""))
+            presence = Presence(self.workers[lease], self.id, "worker")
+            presence.set(state, self.worker_reasons.get(lease, ""))
+            presence.progress = self.worker_progress.get(lease)
+            presence.renew()
         if self.verifier is not None and self.verifier.is_active:
             self.verifier.poll(seconds)
 

@@ -21,17 +21,24 @@ Most classes get one of these objects for their job:
 | `JobContext` | the session, the data, and the process with the model | never |
 | `VerifierState` | checkpoints, clocks, pay periods, and the snapshot on which decisions rest | in the job's loop |
 
-A false activation or gradient leads to a slash in this order:
+With `--audit all`, a false output never enters the model, and leads to a slash in this order:
+
+1. `rounds.follower` computes each replica's steps beside its workers, and the record waits for the comparison.
+2. `rounds.tracker` refuses a replica with a false tensor, and puts the verifier's own update in place of a false one.
+3. `audits.proven` excuses an account's first false update. Otherwise it settles the account's proven pay, and then
+   lets `court.reporter` publish the report. From there, the way is that of step 5 at the end.
+
+With `--audit sample`, a false activation or gradient leads to a slash in this order:
 
 1. `rounds.pipeline.PipelineWatch` gives tensors from the relay to the EMA check, and stops the replica at the third
    strike. `rounds.drops` drops the sender, and `rounds.merge` leaves the replica out.
 2. `rounds.round` hands the replica to `audits.auditor.Auditor.add_strike_out`, which has it replayed after the record.
 3. The replay blames the first stage whose signed digest differs. From there, the way is that of step 3 below.
 
-A false update, or a tensor that the EMA check has missed, leads to a slash in this order:
+In that mode, a false update, or a tensor that the EMA check has missed, leads to a slash in this order:
 
 1. `rounds.round` usually merges the update without an audit, and a round record holds its pay.
-2. The account's pay period in `audits.period_store` keeps one random update. If that is the false one, `audits.replays`
+2. The account's pay period in `audits.period_store` keeps one random update. If that is the false one, `audits.replica`
    finds that its replay differs.
 3. `court.reporter` publishes the evidence and a signed violation *report*, which asks the court to slash the worker.
 4. `audits.auditor` fails all held steps of the account. A settlement freezes that pay, and a record drops the worker.

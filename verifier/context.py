@@ -32,6 +32,11 @@ class JobContext:
     is_pool: bool = False
 
     @property
+    def replay_devices(self) -> list[ReplayDevice]:
+        """All devices, in the order in which replays take them. The main device also has other work, so it is last."""
+        return [*self.spare_devices, self.main_device]
+
+    @property
     def stages(self) -> Sequence[RemoteStage]:
         """All stages of the model, which compute in the job's process and in the job's main class."""
         return self.process.stages

@@ -21,7 +21,7 @@ from sentinel_market.protocol.causes import SENTENCES, Cause
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.rounds import ReplicaPlan
-from sentinel_market.protocol.status import SeenStatus
+from sentinel_market.protocol.status import Progress, SeenStatus
 from sentinel_market.protocol.waits import (
     Wait,
     awaits_submitter,
@@ -41,8 +41,8 @@ AWAITS_SUBMITTER: Final = "it waits for the submitter's data"
 VERIFIER_IS_AWAY: Final = "its verifier is out of contact, or has given it up"
 ASKED_TO_LEAVE: Final = f"this worker is asked to leave, because {SENTENCES[Cause.LAGGARD]}"
 TURNED_AWAY: Final = (
-    "its verifier takes this worker only after further replays, because it has too many pay periods left to audit, "
-    "or because the EMA check has struck this worker out"
+    "its verifier does not take this worker now, because it has too many pay periods left to audit, "
+    "or because this account was struck out or has sent a false result"
 )
 
 
@@ -134,6 +134,11 @@ class LeaseManager:
     def report_obstacle(self, error: str | None) -> None:
         """Publish the error of a transfer that delays this worker, for the verifier to check. None clears the error."""
         self._presence.set("working", error or "")
+
+    def report_progress(self, run: str, steps: int) -> None:
+        """Publish how many local steps of a round this worker has begun. It must finish each of them."""
+        self._presence.progress = Progress(run=run, steps=steps)
+        self._presence.renew_often()
 
     def excuse(self) -> None:
         """Note that the worker owes no further update."""

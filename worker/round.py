@@ -354,12 +354,22 @@ class Round:
         return update, digests
 
     def _take_steps(self, weights: Tensor, batch: LocalSteps, stop_at: float) -> Update:
+        numbers = iter(range(1, batch.num_steps + 1))
+
+        def begin_step() -> None:
+            if self._session.spec.states_progress:
+                self._lease_manager.report_progress(self._replica.run, next(numbers, batch.num_steps))
+
         def should_stop(_loss: float) -> bool:
             now = self._clock.now()
             step_seconds = now - self.stepped_at
             self.stepped_at = now
-            return self._is_leaving() or now + step_seconds > stop_at
+            if self._is_leaving() or now + step_seconds > stop_at:
+                return True
+            begin_step()
+            return False
 
+        begin_step()
         return compute_update(
             self._model, weights, batch, config=self._config, after_local_step=should_stop, with_secret=True
         )

@@ -7,16 +7,15 @@ from sentinel_market.engine.steps.payloads import decode_gradient, max_update_by
 from sentinel_market.engine.values.codecs.gradients import digest_block_sums
 from sentinel_market.node.job.session import JobSession
 from sentinel_market.verification.proofs import derive_audit_key
-from verifier.audits.replica import Replayer, SignedReplica
-from verifier.court.faults import FailedAudit
+from verifier.audits.replica import AuditResult, Replayer, SignedReplica
 from verifier.device import ReplayDevice
 
 
 class NoReplays(Replayer):
     """Merges the updates, and lets every audit pass."""
 
-    def audit(self, *_: Any, **__: Any) -> list[FailedAudit]:
-        return []
+    def audit(self, *_: Any, **__: Any) -> AuditResult:
+        return AuditResult(failures=[], substitutes={})
 
 
 class GuessesSecrets(Replayer):
@@ -26,7 +25,7 @@ class GuessesSecrets(Replayer):
         super().__init__(session)
         self._session = session
 
-    def audit(self, replica: SignedReplica, device: ReplayDevice, **_: Any) -> list[FailedAudit]:
+    def audit(self, replica: SignedReplica, device: ReplayDevice, **_: Any) -> AuditResult:
         config = training_config(replica.spec)
         for stage, signed in replica.updates.items():
             model, message = device.stages_by_class[replica.spec.compute_class.id][stage], signed.message
@@ -34,4 +33,4 @@ class GuessesSecrets(Replayer):
             if blob is not None and message.audit_key:
                 secret = digest_block_sums(decode_gradient(blob, model, config).dequantize())
                 self.proofs.publish(signed, derive_audit_key(secret, message.job, message.worker))
-        return []
+        return AuditResult(failures=[], substitutes={})

@@ -14,6 +14,7 @@ class Trigger(StrEnum):
         EMA_CHECK: The EMA check flagged the step as an outlier.
         RULE: The step broke a rule that every honest step follows.
         RANDOM_AUDIT: A pay period has kept the update.
+        FULL_AUDIT: The job has `--audit all`, so no check was needed.
         LEFT_OUT: The merge left the update out, because it raised the loss.
         FOLLOW_UP: A stage has reported NaN or Inf, which a neighbour's false tensor can cause.
         UNCHECKED: The verifier has missed the tensors of a step, which the EMA check has therefore not seen.
@@ -22,6 +23,7 @@ class Trigger(StrEnum):
     EMA_CHECK = "EMA check"
     RULE = "rule"
     RANDOM_AUDIT = "random audit"
+    FULL_AUDIT = "full audit"
     LEFT_OUT = "left out"
     FOLLOW_UP = "follow-up"
     UNCHECKED = "unchecked"
@@ -49,6 +51,9 @@ class Cause(StrEnum):
     # The worker adds too little to the job.
     LAGGARD = auto()
 
+    # The worker's account is to blame in another slot.
+    BARRED = auto()
+
     # The job cannot go on, and no worker is to blame.
     DIVERGED = auto()
     DAMAGED = auto()
@@ -70,6 +75,7 @@ SENTENCES: Final = {
     Cause.NO_UPDATE: "it has not delivered its update for the steps that count",
     Cause.STRUCK: "the EMA check has flagged too many of its tensors",
     Cause.LAGGARD: "it has added no steps, or under a tenth of the median, in three rounds in a row",
+    Cause.BARRED: "its account has sent a false result, and can no longer work in this job",
     Cause.DIVERGED: "training has diverged: the next step gives NaN or Inf",
     Cause.DAMAGED: "the job is damaged: true steps no longer train the model",
     Cause.JOB_ERROR: "the next step cannot be computed",

@@ -318,6 +318,11 @@ class JobSpec(TrainSpec):
         """Whether the verifier replays every update."""
         return self.verification.audit == "all"
 
+    @property
+    def states_progress(self) -> bool:
+        """Whether the workers state their progress in their statuses. A pipeline's progress is in its messages."""
+        return self.audits_every_step and self.parallelism.stages == 1
+
 
 @dataclass(frozen=True)
 class _Versioned:

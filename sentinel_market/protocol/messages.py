@@ -336,6 +336,7 @@ class RoundMessage(_JobMessage):
         failure: The reason why the job cannot go on, if the record ends it early.
         checks: The strikes and the metrics of each worker of the round, paid or not.
         lost_flags: The flags that the verifier's full queue has dropped without a replay, in the whole job so far.
+        merged_steps: For each stage, the steps that all merges so far have put into the model.
     """
 
     kind: Literal["round"] = "round"
@@ -350,6 +351,7 @@ class RoundMessage(_JobMessage):
     failure: Annotated[Reason | None, _OMIT_NONE] = None
     checks: Annotated[tuple[WorkerCheck, ...], Field(max_length=MAX_SLOTS, fail_fast=True)] = ()
     lost_flags: Annotated[Uint32, Field(exclude_if=operator.not_)] = 0
+    merged_steps: Annotated[tuple[Uint32, ...], Field(max_length=MAX_SLOTS, exclude_if=operator.not_)] = ()
 
     @property
     def blobs(self) -> tuple[str, ...]:

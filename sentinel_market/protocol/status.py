@@ -7,10 +7,12 @@ A step timeout could not replace these heartbeats. It has to allow for the slowe
 long to notice a laptop that has gone to sleep.
 """
 
+import operator
 from typing import Annotated, Final, Literal
 
 from pydantic import Field
 
+from sentinel_market.engine.config.spec import Digest
 from sentinel_market.protocol.market import MAX_SLOTS, Address, LeaseId, Uint32
 from sentinel_market.protocol.messages import PrintableText
 from sentinel_market.utils.blobs import JsonModel
@@ -48,12 +50,20 @@ class Awaited(JsonModel):
     seconds_left: Uint32
 
 
+class Progress(JsonModel):
+    """The local steps that a worker has begun in the round with this `ReplicaPlan.run`. Nobody checks them."""
+
+    run: Digest
+    steps: Uint32
+
+
 class Status(JsonModel):
     """A participant's self-reported state.
 
     Attributes:
         reason: The explanation of a refusal, a queue, a skip or an unsent record.
-        turned_away: The new leases that the verifier asks to leave, because too many pay periods are open.
+        turned_away: The leases that the verifier asks to leave, because it cannot take their accounts.
+        progress: The worker of a single stage states it with `--audit all`, so that the verifier can compute along.
     """
 
     role: Literal["worker", "verifier"]
@@ -62,6 +72,7 @@ class Status(JsonModel):
     reason: PrintableText = ""
     awaited: Annotated[tuple[Awaited, ...], Field(max_length=MAX_AWAITED, fail_fast=True)] = ()
     turned_away: Annotated[tuple[LeaseId, ...], Field(max_length=MAX_SLOTS, fail_fast=True)] = ()
+    progress: Annotated[Progress | None, Field(exclude_if=operator.not_)] = None
 
 
 class SeenStatus(JsonModel):

@@ -33,6 +33,7 @@ _SENTENCES: Final[dict[str, str]] = {
     Trigger.EMA_CHECK: "The EMA check flagged worker {account}",
     Trigger.RULE: "Worker {account} broke a rule",
     Trigger.RANDOM_AUDIT: "Worker {account} was drawn for a random audit",
+    Trigger.FULL_AUDIT: "Worker {account} was audited like every worker of this job",
     Trigger.LEFT_OUT: "Worker {account} was audited because its update raised the loss",
     Trigger.FOLLOW_UP: "Worker {account} was audited after a report of NaN or Inf",
     Trigger.UNCHECKED: "Worker {account} was audited because the EMA check had missed a step",

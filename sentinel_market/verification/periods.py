@@ -143,15 +143,19 @@ def list_due(periods: Collection[PayPeriod], job: Job, *, num_audits: int) -> li
     A period is due once it has one in `num_audits` of the steps that a slot does in the whole job, unless `num_audits`
     is 0. A period is also due after three days, when the account has no slot, and at the job's end.
     """
-    slot_steps = math.ceil(job.terms.steps / job.terms.replicas)
     holders = {lease.worker for lease in job.holders.values()}
     due = []
     for period in periods:
-        is_long = period.steps * num_audits >= slot_steps
         is_old = job.time >= period.opened_at + MAX_PERIOD_SECONDS
-        if is_long or is_old or period.account not in holders or job.has_ended:
+        has_left = period.account not in holders
+        if is_long(period.steps, job, num_audits=num_audits) or is_old or has_left or job.has_ended:
             due.append(period)
     return due
+
+
+def is_long(steps: int, job: Job, *, num_audits: int) -> bool:
+    """Return whether some held steps are at least one in `num_audits` of those that a slot does in the whole job."""
+    return steps * num_audits >= math.ceil(job.terms.steps / job.terms.replicas)
 
 
 def find_turned_away(

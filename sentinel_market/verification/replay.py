@@ -11,30 +11,22 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-import torch
-from blake3 import blake3
 from torch import Tensor
 
 from sentinel_market.engine.config.boundaries import Direction
 from sentinel_market.engine.config.training import TrainingConfig
-from sentinel_market.engine.steps.payloads import save_boundary
 from sentinel_market.engine.steps.pipeline import find_receiver, list_boundaries
-from sentinel_market.engine.steps.round import StepCallback, Update, compute_pipeline_updates
+from sentinel_market.engine.steps.round import Update
 from sentinel_market.engine.steps.stage import Stage
-from sentinel_market.engine.values.arrays import make_vector
 from sentinel_market.engine.values.batches import LocalSteps
-from sentinel_market.engine.values.tensors import NonFiniteError, digest_tensors
+from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.protocol.messages import LocalStepMessage, UpdateMessage
-from sentinel_market.protocol.relay import join_digests
-from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.verification.claims import StepClaim, digest_claim, digest_inputs, digest_start, digest_update
+from sentinel_market.verification.computation import Computation, StepTensors, TrueTensors
 
 DIVERGED_REPLAY: Final = "its replay gives NaN or Inf"
 TENSOR_NAMES: Final[Mapping[Direction, str]] = {"forward": "activation", "backward": "input gradient"}
-
-StepTensors = Mapping[tuple[Direction, int], Sequence[Tensor]]
-"""The codes of each microbatch of a step, by their direction and the stage that sends them."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -82,11 +74,13 @@ class Replay:
         false_outputs: The first false tensor. If all tensors are true, each false update.
         true_updates: The replayed updates that equal the signed ones, by stage. Only their secrets are kept.
         result: A secret digest of the replay, if the replay has finished.
+        updates: The replayed update of each stage, if the replay has finished.
     """
 
     false_outputs: Sequence[FalseOutput] = ()
     true_updates: Mapping[int, bytes | None] = field(default_factory=dict, repr=False)
     result: str | None = None
+    updates: Sequence[Update] = field(default=(), repr=False, compare=False)
 
     @property
     def has_diverged(self) -> bool:
@@ -94,59 +88,43 @@ class Replay:
         return any(output.reason == DIVERGED_REPLAY for output in self.false_outputs)
 
 
-class _FalseTensorError(Exception):
-    """Ends the replay at the first false tensor."""
-
-    def __init__(self, output: FalseOutput) -> None:
-        self.output = output
-
-
 def replay_replica(
     stages: Sequence[Stage],
     claim: ReplicaClaim,
     config: TrainingConfig,
     *,
-    after_local_step: StepCallback = lambda _: None,
+    computation: Computation | None = None,
+    after_step: Callable[[], None] = lambda: None,
     on_step: Callable[[StepTensors], None] = lambda _: None,
 ) -> Replay:
     """Compute a replica's steps, and compare each digest that the replica's workers have signed, with no tolerance.
 
     Args:
-        on_step: Gets the true tensors of each step.
+        computation: The replay goes on from here. It must have the claim's inputs, and at most the claim's steps.
+        after_step: Is called after each step that this call finishes.
+        on_step: As in `Computation`, if the replay begins a new one.
 
     Raises:
         MalformedError: The claim blames nobody. The messages are about other weights, rows or inputs than the replay
             has, or the replay gives NaN or Inf in a computation that no message names.
     """
     _require_signed_start(stages, claim, config)
-    batch = claim.batch.take_steps(claim.num_steps)
-    tensors: dict[tuple[Direction, int], Sequence[Tensor]] = {}
-    losses: list[float] = []
-
-    def compare_tensors(direction: Direction, stage: int, codes: Sequence[Tensor]) -> None:
-        _compare_boundary(claim, len(losses), direction, stage, codes)
-        tensors[direction, stage] = codes
-
-    def end_step(loss: float) -> bool | None:
-        on_step(tensors)
-        tensors.clear()
-        losses.append(loss)
-        return after_local_step(loss)
-
+    computation = computation or Computation(stages, claim.weights, claim.batch, config, on_step=on_step)
+    for step in range(claim.num_steps):
+        if step == len(computation.steps):
+            computation.step()
+            if not computation.has_diverged:
+                after_step()
+        for tensors in computation.steps[step]:
+            false_output = _compare_boundary(claim, step, tensors)
+            if false_output is not None:
+                return Replay(false_outputs=[false_output])
+        if step == len(computation.losses):
+            return Replay(false_outputs=[_blame_divergence(claim, computation)])
     try:
-        updates = compute_pipeline_updates(
-            stages,
-            claim.weights,
-            batch,
-            config=config,
-            after_local_step=end_step,
-            on_boundary=compare_tensors,
-            with_secret=True,
-        )
-    except _FalseTensorError as error:
-        return Replay(false_outputs=[error.output])
+        updates = computation.finish()
     except NonFiniteError:
-        return Replay(false_outputs=[_blame_divergence(stages, claim, losses, num_boundaries=len(tensors))])
+        return Replay(false_outputs=[_blame_divergence(claim, computation)])
     return _compare_updates(stages, claim, updates, config)
 
 
@@ -162,48 +140,29 @@ def _require_signed_start(stages: Sequence[Stage], claim: ReplicaClaim, config: 
             raise MalformedError("the signed steps have begun from other weights, rows or settings")
 
 
-def _compare_boundary(
-    claim: ReplicaClaim, step: int, direction: Direction, stage: int, codes: Sequence[Tensor]
-) -> None:
+def _compare_boundary(claim: ReplicaClaim, step: int, true: TrueTensors) -> FalseOutput | None:
     """Compare the true tensors that a stage sends in a step with the digests of the sender and of the receiver."""
-    blobs = [save_boundary(direction, tensor) for tensor in codes]
-    digest = join_digests(map(digest_blob, blobs))
-    if stage in claim.steps and claim.steps[stage][step].sent.get(direction) != digest:
-        # The digests of true tensors can become public, so the secret hashes the tensors themselves.
-        secret = blake3(derive_key_context="sentinel-market/true-tensors/v1")
-        for blob in blobs:
-            secret.update(blob)
+    stage, direction = true.stage, true.direction
+    if stage in claim.steps and claim.steps[stage][step].sent.get(direction) != true.digest:
         reason = f"its {TENSOR_NAMES[direction]} differs from the replay"
-        raise _FalseTensorError(FalseOutput(stage=stage, step=step, reason=reason, result=secret.hexdigest()))
+        return FalseOutput(stage=stage, step=step, reason=reason, result=true.secret)
     receiver = find_receiver(stage, direction)
-    if receiver in claim.steps and claim.steps[receiver][step].received.get(direction) != digest:
+    if receiver in claim.steps and claim.steps[receiver][step].received.get(direction) != true.digest:
         raise MalformedError("the worker has received another input than the replay gives")
+    return None
 
 
-def _blame_divergence(
-    stages: Sequence[Stage], claim: ReplicaClaim, losses: list[float], *, num_boundaries: int
-) -> FalseOutput:
-    """Blame the stage that has signed a result where the replay gives NaN or Inf, after this many boundaries."""
-    boundaries = list_boundaries(len(stages))
-    is_before_boundary = len(losses) < claim.num_steps and num_boundaries < len(boundaries)
-    if is_before_boundary and boundaries[num_boundaries][1] in claim.steps:
-        _, stage = boundaries[num_boundaries]
-        step = len(losses)
-    elif len(stages) == 1:
+def _blame_divergence(claim: ReplicaClaim, computation: Computation) -> FalseOutput:
+    """Blame the stage that has signed a result where the computation has given NaN or Inf."""
+    boundaries = list_boundaries(len(claim.weights))
+    senders_left = [stage for _, stage in boundaries[len(computation.steps[-1]) :]]
+    if senders_left and senders_left[0] in claim.steps:
+        stage, step = senders_left[0], len(computation.losses)
+    elif not boundaries:
         stage, step = 0, None
     else:
         raise MalformedError(f"{DIVERGED_REPLAY} where no worker has signed a result")
-    weights = stages[stage].read_weights() if losses else claim.weights[stage]
-    return FalseOutput(stage=stage, step=step, reason=DIVERGED_REPLAY, result=_digest_divergence(weights, losses))
-
-
-def _digest_divergence(weights: Tensor, losses: list[float]) -> str:
-    """Return the digest of a replay that has diverged, from the weights and the losses before the failing step.
-
-    The last optimizer step may have overflowed. Machines give NaN different bits, so no NaN is hashed.
-    """
-    finite = make_vector(lambda part: weights[part].nan_to_num(), len(weights))
-    return digest_tensors({"diverged.weights": finite, "diverged.losses": torch.tensor(losses)})
+    return FalseOutput(stage=stage, step=step, reason=DIVERGED_REPLAY, result=computation.digest_divergence(stage))
 
 
 def _compare_updates(
@@ -224,4 +183,5 @@ def _compare_updates(
             false_outputs.append(
                 FalseOutput(stage=stage, step=None, reason=reason, result=digest_update(updates[stage]))
             )
-    return Replay(false_outputs=false_outputs, true_updates=true_updates, result=digest_update(updates[-1]))
+    result = digest_update(updates[-1])
+    return Replay(false_outputs=false_outputs, true_updates=true_updates, result=result, updates=updates)

@@ -178,9 +178,10 @@ class VerifierMachine:
         verifier = Verifier(self._job, self._participant)
         replays: Any = verifier.replays
         strikes: Any = verifier.loop._state.ema_checks.strikes
-        store = self._store = verifier.loop._state.auditor._periods
+        auditor: Any = verifier.loop._state.auditor
+        store = self._store = auditor._periods
         replays.submit = partial(self._begin_replay, replays.submit)
-        store._save_closed = partial(self._close_periods, store._save_closed)  # type: ignore[method-assign]
+        store._save_closed = partial(self._close_periods, store._save_closed)
         if strikes is not None:
             strikes.observe = partial(self._observe, strikes.observe)
         return verifier

@@ -1,4 +1,4 @@
-"""The audits, which run behind a job's records and decide the held pay. Read `Auditor` from top to bottom.
+"""The audits of `--audit sample`, which run behind a job's records and decide the held pay. Read from top to bottom.
 
 1. A record holds the pay of a round's updates. Each account's pay period keeps one of the account's updates (`follow`).
 2. While the workers compute the next rounds, each of the verifier's devices replays one kept update (`advance`).
@@ -52,11 +52,13 @@ from sentinel_market.verification.periods import (
 )
 from sentinel_market.verification.strikes import Learner
 from sentinel_market.verification.update_check import UpdateResult
+from verifier.audits.background import replay_local_steps
 from verifier.audits.damage import DamageCheck
 from verifier.audits.ema import EmaChecks
 from verifier.audits.flags import list_flags
+from verifier.audits.merges import MergeLog
 from verifier.audits.period_store import PeriodStore, StrikeOut
-from verifier.audits.replays import Audit, read_stored_replica, replay_local_steps
+from verifier.audits.replays import Audit, read_stored_replica
 from verifier.audits.replica import Replayer, SignedReplica
 from verifier.audits.settlements import Settler
 from verifier.checkpoints.manager import CheckpointManager
@@ -105,6 +107,7 @@ class Auditor:
         reporter: Reporter,
         replayer: Replayer,
         ema_checks: EmaChecks,
+        merges: MergeLog,
     ) -> None:
         self.turned_away: set[LeaseId] = set()
         self._context = context
@@ -115,12 +118,10 @@ class Auditor:
         self._replayer = replayer
         self._ema_checks = ema_checks
         self._periods = PeriodStore(session, checkpoints)
-        self._settler = Settler(session.participant, session.feed)
+        self._settler = Settler(session.participant, session.feed, merges)
         self._damage = DamageCheck(session, checkpoints)
         self._ema_results: dict[str, list[UpdateResult]] = {}  # Those of the flags, which a pass adds to the baselines.
         self._shares = TimeShares()
-        # The main device comes last, because it also checks and merges the updates.
-        self._devices = [*context.spare_devices, context.main_device]
         self._replays: dict[ReplayDevice, _Replay] = {}
         self._crashes: Counter[RecordedUpdate] = Counter()
         self._retry_at: dict[RecordedUpdate, float] = {}
@@ -157,8 +158,6 @@ class Auditor:
         Returns:
             The job's `RoundMessage.lost_flags`.
         """
-        if self._session.spec.audits_every_step:
-            return 0
         running = [replay.audit.update for replay in self._replays.values()]
         num_lost = self._periods.add_flags(list_flags(updates, left_out, self._ema_checks), running=running)
         results, kept = self._ema_results | self._ema_checks.flagged_updates, self.list_kept_updates()
@@ -167,7 +166,7 @@ class Auditor:
 
     def add_fault(self, lease: Lease, replica: int, fault: StageFault) -> None:
         """Accuse a worker whose step a round has refused. A failed replay casts doubt on the account's merged steps."""
-        if fault.audit is not None and not self._session.spec.audits_every_step:
+        if fault.audit is not None:
             self._periods.add_failure(lease.worker)
         if fault.bars_account:
             self._periods.bar(lease.worker)
@@ -228,7 +227,7 @@ class Auditor:
             # If the chain has not answered, the result is kept, because no period may keep a flagged update.
             if self._is_postponed(replay.audit.update) and replay.result.exception() is None:
                 self._replays[device] = replay
-        for device in self._devices:
+        for device in self._context.replay_devices:
             if device not in self._replays:
                 self._start_next(device, snapshot.job)
 
@@ -354,6 +353,10 @@ class Auditor:
         else:  # A wrong audit key fails its own account, and does not spoil a true update for the others.
             self._periods.decide(audit.update, Outcome.PASSED)
 
+        strike_out = self._find_strike_out(audit.update)
+        has_true_tensors = all(failed.is_update for failed in result.failures)
+        if strike_out is not None and strike_out.trigger is Trigger.FOLLOW_UP and has_true_tensors:
+            self._periods.bar(strike_out.account)  # Its inputs were true, and so its report of NaN was false.
         self._periods.remove_flags([audit.update])
         if not result.failures:
             self._learn(audit, result.learner)

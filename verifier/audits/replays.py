@@ -1,18 +1,11 @@
-"""Replay an update after its round is over, for `verifier.audits.auditor`.
+"""Keep the inputs of a replay after its round is over, and read them again, for `verifier.audits.auditor`."""
 
-The verifier's loop reads the claims from the disk. `replay_local_steps` then runs in another thread, so that
-downloads, checks and records go on meanwhile.
-"""
-
-import secrets
-import threading
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import cast
 
 from torch import Tensor
 
-from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.steps.inputs import train_batch
 from sentinel_market.engine.values.tensors import list_file_parts, load_tensors
 from sentinel_market.node.job.outbox import read_blob
@@ -20,18 +13,15 @@ from sentinel_market.node.job.session import JobSession
 from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.messages import Signed, UpdateMessage, open_envelope
 from sentinel_market.protocol.steps import SignedDigests
-from sentinel_market.utils.errors import MalformedError, StoppedError
+from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.files import exists, write_atomically
 from sentinel_market.utils.mapped import read_mapped
 from sentinel_market.verification.periods import RecordedUpdate
-from sentinel_market.verification.replay import StepTensors
-from sentinel_market.verification.strikes import BoundaryTensors, Learner, Outlier
-from verifier.audits.replica import Replayer, SignedReplica
+from sentinel_market.verification.strikes import Outlier
+from verifier.audits.replica import SignedReplica
 from verifier.audits.spool import StoredReplica, find_spool, find_stored_replica, sync_stored_replica
 from verifier.checkpoints.manager import CheckpointManager
 from verifier.context import JobContext
-from verifier.court.faults import FailedAudit
-from verifier.device import ReplayDevice
 
 
 @dataclass(frozen=True)
@@ -91,44 +81,3 @@ def read_stored_replica(context: JobContext, digest: str) -> SignedReplica:
     return SignedReplica(
         spec=spec, weights=read_kept_weights(context, stored), batch=batch, steps=steps, updates=updates
     )
-
-
-def replay_local_steps(
-    replayer: Replayer,
-    replica: SignedReplica,
-    device: ReplayDevice,
-    *,
-    cancelled: threading.Event,
-    learner: Learner | None = None,
-) -> list[FailedAudit]:
-    """Run `Replayer.audit`, and let the verifier's loop use the device between two steps.
-
-    Args:
-        learner: Gets one random microbatch of each step.
-
-    Raises:
-        StoppedError: `cancelled` is set, or the verifier is stopping.
-        ProcessFailedError, JobUnavailableError: See `JobProcess.call`.
-    """
-    stages = device.stages_by_class[replica.spec.compute_class.id]
-    batches = replica.batch.batches(training_config(replica.spec))
-
-    def offer_device(_loss: float) -> None:
-        if cancelled.is_set():
-            raise StoppedError("the replay is cancelled")
-        # Pausing is lazy: the replay's state is written to the disk only if the main loop needs its memory.
-        for model in stages:
-            model.pause_local_steps()
-        device.lock.yield_turn()
-        for model in stages:
-            model.resume_local_steps()
-
-    def learn(tensors: StepTensors) -> None:
-        if learner is not None:
-            microbatches = next(batches).microbatches
-            index = secrets.randbelow(len(microbatches))
-            activations = [tensors["forward", model.stage][index] for model in stages[:-1]]
-            gradients = [tensors["backward", model.stage][index] for model in stages[1:]]
-            learner.observe(BoundaryTensors(microbatches[index], activations, gradients), replica.weights[-1])
-
-    return replayer.audit(replica, device, after_local_step=offer_device, on_step=learn)

@@ -8,16 +8,17 @@ from typing import Final
 from torch import Tensor
 
 from sentinel_market.engine.config.training import training_config
-from sentinel_market.engine.steps.round import StepCallback
+from sentinel_market.engine.steps.round import Update
 from sentinel_market.engine.values.batches import LocalSteps
 from sentinel_market.node.job.session import JobSession
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.messages import Signed, UpdateMessage
 from sentinel_market.protocol.steps import SignedDigests
 from sentinel_market.utils.errors import ProcessFailedError
+from sentinel_market.verification.computation import Computation
 from sentinel_market.verification.evidence import encode_replica_evidence
 from sentinel_market.verification.proofs import derive_audit_key
-from sentinel_market.verification.replay import ReplicaClaim, StepTensors, replay_replica
+from sentinel_market.verification.replay import ReplicaClaim, replay_replica
 from verifier.audits.proofs import ProofStore
 from verifier.court.faults import FailedAudit, SignedOutput
 from verifier.device import ReplayDevice
@@ -63,6 +64,19 @@ class SignedReplica:
         )
 
 
+@dataclass(frozen=True)
+class AuditResult:
+    """What the replay of a replica has shown.
+
+    Attributes:
+        failures: The first false tensor. If all tensors are true, each update that is false or has a wrong audit key.
+        substitutes: If all tensors are true, the verifier's own update for each stage that has failed or sent none.
+    """
+
+    failures: Sequence[FailedAudit]
+    substitutes: Mapping[int, Update]
+
+
 class Replayer:
     """Replays the replicas of one job, before or after their record.
 
@@ -80,47 +94,39 @@ class Replayer:
         replica: SignedReplica,
         device: ReplayDevice,
         *,
-        after_local_step: StepCallback = lambda _: None,
-        on_step: Callable[[StepTensors], None] = lambda _: None,
-    ) -> list[FailedAudit]:
-        """Replay a replica, and publish a proof of each true update. A failed replay is repeated once.
+        computation: Computation | None = None,
+        after_step: Callable[[], None] = lambda: None,
+    ) -> AuditResult:
+        """Replay a replica, and publish a proof of each true update. A failed replay is repeated from its start.
 
-        Any thread may call this. The callbacks are those of `replay_replica`.
-
-        Returns:
-            The false outputs of `Replay`. Without any, the list has each update whose audit key is wrong.
+        Any thread that holds the device may call this. The keyword arguments are those of `replay_replica`.
 
         Raises:
             MalformedError: The replay blames nobody, and cannot confirm the steps either.
             ProcessFailedError: The steps are not deterministic here, so no worker could have matched the replay.
         """
         stages = device.stages_by_class[replica.spec.compute_class.id]
-        run = partial(
-            replay_replica, stages, replica.to_claim(), training_config(replica.spec), after_local_step=after_local_step
-        )
-        with device.lock:
-            replay = run(on_step=on_step)
-            keys = {}
-            for stage, secret in replay.true_updates.items():
-                message = replica.updates[stage].message
-                keys[stage] = derive_audit_key(secret, message.job, message.worker) if secret else None
-            wrong_keys = [
-                stage
-                for stage, key in keys.items()
-                if replica.updates[stage].message.audit_key != (key and key.address)
-            ]
-            if (replay.false_outputs or wrong_keys) and run() != replay:
-                raise ProcessFailedError("two replays of the same step differ")
-
-        self.suspects_divergence |= replay.has_diverged
-        for stage, key in keys.items():
-            if stage not in wrong_keys:
-                self.proofs.publish(replica.updates[stage], key)
+        run = partial(replay_replica, stages, replica.to_claim(), training_config(replica.spec), after_step=after_step)
+        replay = run(computation=computation)
+        keys = {}
+        for stage, secret in replay.true_updates.items():
+            message = replica.updates[stage].message
+            keys[stage] = derive_audit_key(secret, message.job, message.worker) if secret else None
+        proven = [
+            stage for stage, key in keys.items() if replica.updates[stage].message.audit_key == (key and key.address)
+        ]
         failures = [
             FailedAudit(replica.find_output(output.stage, output.step), output.result, output.reason)
             for output in replay.false_outputs
         ]
         # An honest machine may differ in a last bit that quantization hides, so a wrong key leads to no report.
-        return failures or [
-            FailedAudit(replica.find_output(stage, None), None, WRONG_AUDIT_KEY) for stage in wrong_keys
-        ]
+        for stage in keys:
+            if stage not in proven:
+                failures.append(FailedAudit(replica.find_output(stage, None), None, WRONG_AUDIT_KEY))
+        if failures and run() != replay:
+            raise ProcessFailedError("two replays of the same step differ")
+
+        self.suspects_divergence |= replay.has_diverged
+        for stage in proven:
+            self.proofs.publish(replica.updates[stage], keys[stage])
+        return AuditResult(failures, {stage: own for stage, own in enumerate(replay.updates) if stage not in proven})

@@ -81,9 +81,15 @@ def fetch_spooled(session: JobSession, digest: str, *, max_bytes: int) -> Blob |
         return blob
     blob = session.fetch_blob(digest, max_bytes=max_bytes)
     if blob is not None:
-        spool.mkdir(parents=True, exist_ok=True, mode=0o700)
-        store_blob(spool, blob)
+        spool_blob(session, blob)
     return blob
+
+
+def spool_blob(session: JobSession, blob: Blob) -> str:
+    """Keep a blob on the disk for the rest of the round, and return its digest."""
+    spool = find_spool(session)
+    spool.mkdir(parents=True, exist_ok=True, mode=0o700)
+    return store_blob(spool, blob)
 
 
 def find_spool(session: JobSession) -> Path:

@@ -46,6 +46,11 @@ class FailedAudit:
     result: str | None
     reason: str
 
+    @property
+    def is_update(self) -> bool:
+        """Whether the claim is an update, in which case all tensors between the stages were true."""
+        return isinstance(self.claim.signed.message, UpdateMessage)
+
 
 @dataclass(frozen=True, kw_only=True)
 class StageFault:

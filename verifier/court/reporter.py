@@ -2,10 +2,11 @@
 
 A round calls `Reporter.accuse` for each refused step, and `verifier.audits.auditor` for each recorded update that fails
 its replay. The round's message later explains the worker's drop with the finding. If the step is a violation, the
-evidence and a signed report are published at once, for `verifier.court.judging`.
+evidence and a signed report are published for `verifier.court.judging`, at once or through `held_reports`.
 """
 
 import logging
+from collections.abc import Callable, Sequence
 
 from sentinel_market.node.job.session import JobSession
 from sentinel_market.protocol.market import Lease, LeaseId, Report, pad_address
@@ -22,6 +23,9 @@ log = logging.getLogger(__name__)
 
 # The outbox keeps an upload until its label is released. This label is never released.
 REPORTS_LABEL = "reports"
+
+Deliver = Callable[[ReportMessage, Sequence[Blob]], None]
+"""Takes a signed report, and the blobs of its evidence."""
 
 
 class Reporter:
@@ -46,8 +50,12 @@ class Reporter:
             return not outbox.is_sent(REPORTS_LABEL)
         return bool(self.reported) and not outbox.is_empty(self._session.feed.id)
 
-    def accuse(self, lease: Lease, replica: int, fault: StageFault) -> Finding:
-        """Note a refused step, report the step if it is a first violation, and return the worker's finding."""
+    def accuse(self, lease: Lease, replica: int, fault: StageFault, *, deliver: Deliver | None = None) -> Finding:
+        """Note a refused step, report the step if it is a first violation, and return the worker's finding.
+
+        Args:
+            deliver: Gets the report in place of `publish`.
+        """
         session, worker = self._session, lease.id
         blobs = [] if worker in self.reported else self._pack_violation(worker, fault.audit)
         if not blobs and worker in self.findings:
@@ -65,10 +73,20 @@ class Reporter:
         accused = short_address(lease.worker)
         log.warning("%s: rejected %s: %s (%s). %s", where, accused, finding.reason, fault.trigger, finding.details)
         if blobs and fault.audit is not None:
-            self._report(lease, finding, fault.audit, blobs)
+            deliver = deliver or self.publish
+            deliver(self._sign_report(lease, finding, fault.audit, blobs), blobs)
+            self.reported.add(lease.id)
         return finding
 
-    def _report(self, lease: Lease, finding: Finding, audit: FailedAudit, blobs: list[Blob]) -> None:
+    def publish(self, message: ReportMessage, blobs: Sequence[Blob]) -> None:
+        """Queue the upload of a report with its evidence."""
+        session = self._session
+        session.publish(message, label=REPORTS_LABEL, blobs=blobs)
+        case_id = session.participant.chain.domain.report_digest(message.report)
+        number, accused = session.snapshot.job.number, message.report.accused
+        log.info("Job %d: reported the worker in %s, in case %s.", number, accused, case_id[:8])
+
+    def _sign_report(self, lease: Lease, finding: Finding, audit: FailedAudit, blobs: list[Blob]) -> ReportMessage:
         assert audit.result is not None
         session = self._session
         participant = self._session.participant
@@ -82,11 +100,7 @@ class Reporter:
         )
         case_id = participant.chain.domain.report_digest(report)
         signature = participant.key.sign(bytes.fromhex(case_id)).hex()
-        message = ReportMessage(job=session.job_id, report=report, signature=signature, finding=finding)
-        session.publish(message, label=REPORTS_LABEL, blobs=blobs)
-        self.reported.add(lease.id)
-        accused = short_address(lease.worker)
-        log.info("Job %d: reported %s in case %s.", session.snapshot.job.number, accused, case_id[:8])
+        return ReportMessage(job=session.job_id, report=report, signature=signature, finding=finding)
 
     def _pack_violation(self, worker: LeaseId, audit: FailedAudit | None) -> list[Blob]:
         """Return the blobs of the evidence with the index last, or no blobs if the step is no violation.

@@ -84,7 +84,13 @@ class JobVerifier:
             DiskError, OSError: The disk is full or broken. A new loop goes on from the job's files.
             DeviceError: The device no longer works.
         """
-        with closing(self._state.checkpoints), closing(self._state.auditor), self._state.ema_checks.sampler.running():
+        state = self._state
+        with (
+            closing(state.checkpoints),
+            closing(state.auditor),
+            closing(state.follower),
+            state.ema_checks.sampler.running(),
+        ):
             is_active = True
             while is_active and not self._session.participant.stopping.is_set():
                 is_active = self.advance()
@@ -215,7 +221,7 @@ class JobVerifier:
         # A worker that misses deadlines is asked to leave. Its delays must not add up to a drop before that.
         if previous is not None:
             for tracker in previous.trackers:
-                if tracker.fault is None:
+                if not tracker.faults:
                     state.clocks.excuse(tracker.members)
 
         self._round = current
@@ -258,7 +264,9 @@ class JobVerifier:
             raise error
         require_working_devices(self._session.participant.devices)
         self._round.process_failures.append(error)
-        self._state.auditor.close()  # A paused replay has lost its state, which must not count as a second failure.
+        # A paused replay has lost its state, which must not count as a second failure.
+        self._state.auditor.close()
+        self._state.follower.close()
         consequence = "It is started again" if self._round.can_compute else "The verifier ends the job"
         log.warning("Job %d: %s. %s.", snapshot.job.number, error, consequence)
 
@@ -301,6 +309,7 @@ class JobVerifier:
         is_busy = (
             (is_staffed(snapshot.job, self._session.spec.min_replicas) and not self._state.shards.is_suspended)
             or any(current.drops.find_wait(tracker) for tracker in current.trackers)
+            or current.awaits_replays
             or not self._session.is_connected
             or not self._state.evaluator.is_idle
             or self._state.reporter.is_uploading

@@ -48,6 +48,7 @@ from sentinel_market.utils.text import escape_controls, format_count
 from sentinel_market.verification.periods import PayPeriod, list_due
 from verifier.audits.spool import fetch_spooled
 from verifier.context import JobContext
+from verifier.court.held_reports import list_jobs_with_reports
 from verifier.device import ReplayDevice
 from verifier.jobs.acceptance import (
     Inspection,
@@ -83,6 +84,7 @@ class _Entry:
         status: The state and reason that the `JobTable` publishes. A job's verifying thread publishes a status itself.
         idle_record: The record after which the job was last found to have nothing to verify.
         open_periods: The pay periods that were open, and not due, when the job was last unloaded.
+        has_reports: Whether a report waits on the disk, which needs the job's loop even after the job's refund.
         missing_shard: If the job is suspended, the digest of the shard for which the job waits.
         settle_at: The block time before which the job is not loaded again just for its held pay.
         stopping: Ends the task.
@@ -94,6 +96,7 @@ class _Entry:
     inspection: Inspection | None = None
     idle_record: str | None = None
     open_periods: Sequence[PayPeriod] = ()
+    has_reports: bool = False
     missing_shard: str | None = None
     task: _Task | None = None
     settle_at: int = 0
@@ -112,12 +115,12 @@ class _Entry:
 
     @property
     def needs_settling(self) -> bool:
-        """Whether it is time to load the job for its held pay, even without any worker."""
+        """Whether it is time to load the job for its held pay or its reports, even without any worker."""
         job = self.job
-        if not job.payroll.steps.held or job.time < self.settle_at:
+        if not (job.payroll.steps.held or self.has_reports) or job.time < self.settle_at:
             return False
         # Only a record makes a period longer, so the rule for long periods is off here.
-        return job.has_ended or bool(list_due(self.open_periods, job, num_audits=0))
+        return job.has_ended or self.has_reports or bool(list_due(self.open_periods, job, num_audits=0))
 
     @property
     def needs_model(self) -> bool:
@@ -149,6 +152,7 @@ class JobTable:
         self._contact_seconds = participant.chain.network.contact_seconds
         self._entries: dict[str, _Entry] = {}
         self._ignored: set[str] = set()
+        self._reporting: set[str] = set()
         self._refusals: Counter[str] = Counter()
         self._closed = threading.Event()
         threading.Thread(target=self._publish_statuses, daemon=True).start()
@@ -177,7 +181,8 @@ class JobTable:
     def refresh(self, block: int) -> None:
         """Read the jobs at a confirmed block. Raises RecoverableError."""
         chain = self._participant.chain
-        job_ids = set(chain.market.list_jobs(block=block))
+        self._reporting = list_jobs_with_reports(self._participant)
+        job_ids = {*chain.market.list_jobs(block=block), *self._reporting}
         self._ignored &= job_ids
         for job_id in (job_ids - self._ignored) | self._entries.keys():
             entry = self._entries.get(job_id)
@@ -193,6 +198,7 @@ class JobTable:
                 entry.retry_at = float("inf")  # Its task may still upload, but no further task starts.
 
         for entry in self._entries.values():
+            entry.has_reports = entry.job.id in self._reporting
             # An error in a round must not cost the workers the pay of the earlier rounds.
             if entry.status[0] == "refused" and entry.needs_settling and self._can_settle(entry.job):
                 self._set_status(entry, "accepted")
@@ -204,8 +210,9 @@ class JobTable:
                 entry.retry_at = self._clock.now() + self._contact_seconds
 
     def _can_settle(self, job: Job) -> bool:
-        """Return whether a job has held pay whose pay periods are on this machine."""
-        return job.payroll.steps.held > 0 and exists(find_periods_file(self._participant, job.id))
+        """Return whether a job has held pay whose pay periods are on this machine, or a report to publish."""
+        has_pay = job.payroll.steps.held > 0 and exists(find_periods_file(self._participant, job.id))
+        return has_pay or job.id in self._reporting
 
     def _needs_verifier(self, job: Job) -> bool:
         """Return whether a job takes records, or has held pay that this verifier may be able to settle."""
@@ -297,7 +304,7 @@ class JobTable:
         job, spec = entry.job, inspection.spec
         snapshot = poll_job(participant.chain, job.id, spec, previous=None)
         has_workers = snapshot.plan.replicas or is_staffed(snapshot.job, spec.min_replicas)
-        if not has_workers and not snapshot.job.payroll.steps.held:
+        if not has_workers and not snapshot.job.payroll.steps.held and not entry.has_reports:
             entry.idle_record = snapshot.plan.parent
             return
         with ExitStack() as stack:
@@ -320,6 +327,8 @@ class JobTable:
         spec = inspection.spec
         presence = stack.enter_context(Presence(participant, job.id, "verifier"))
         presence.set("preparing")
+        if spec.states_progress:
+            presence.renew_often()
         start_process = partial(start_job_process, participant, job, spec, self._policy)
         process = stack.enter_context(start_process(participant.devices))
         spares = [stack.enter_context(start_process(Devices(name=name))) for name in inspection.spare_devices]

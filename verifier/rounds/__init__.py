@@ -6,6 +6,8 @@
 | `state` | holds what outlives a round |
 | `newcomers` | checks the qualifying step of each new worker |
 | `tracker` | follows one replica through the round, and accepts or refuses the replica's updates |
+| `updates` | downloads a replica's updates, and checks their form |
+| `follower` | with `--audit all`, replays each replica while its workers compute |
 | `pipeline` | watches a pipeline's local steps and tensors in the relay, and stops the pipeline |
 | `decision` | chooses the steps to pay and the next roster |
 | `drops` | finds the workers to wait for, and the workers to drop |

@@ -89,6 +89,11 @@ def is_past_deadline(*, num_delivered: int, num_replicas: int, seconds: float, s
     return seconds >= 2 * stated_seconds
 
 
+def is_grace_half_over(job: Job) -> bool:
+    """Return whether a job is closed, and half of the time for its last record has passed."""
+    return job.is_closed and job.time - job.closes_at >= job.ends_at - job.time
+
+
 def _limit_drops(drops: Mapping[LeaseId, Reason], num_slots: int) -> dict[LeaseId, Reason]:
     """Return the drops that fit one transaction beside work for all slots, with the faulty workers first.
 
@@ -128,8 +133,7 @@ def decide_round_end(spec: JobSpec, plan: RoundPlan, job: Job, *, summary: Round
     )
 
     # A closed job waits only for half of the grace period, as the submitter may hold a slot and withhold a step.
-    is_grace_half_over = job.time - job.closes_at >= job.ends_at - job.time
-    has_waited = all_finished or summary.is_past_deadline or is_grace_half_over
+    has_waited = all_finished or summary.is_past_deadline or is_grace_half_over(job)
     last = steps == remaining or summary.failure is not None or (job.is_closed and has_waited)
 
     # Drops and newcomers wait for the updates that can still come, because ending the round would waste them.

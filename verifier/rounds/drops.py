@@ -84,9 +84,9 @@ class DropCheck:
                 worker = tracker.members[stage]
                 if is_recorded or snapshot.leases[worker].earned:
                     drops[worker] = reason
-            if tracker.fault is not None:
-                drops[tracker.members[tracker.fault.stage]] = tracker.fault.to_drop()
-            elif awaited and awaited.can_blame and awaited.is_overdue and not self._may_be_job_fault(tracker, awaited):
+            for stage, fault in tracker.faults.items():
+                drops[tracker.members[stage]] = fault.to_drop()
+            if awaited and awaited.can_blame and awaited.is_overdue and not self._may_be_job_fault(tracker, awaited):
                 drops[awaited.worker] = Reason(cause=awaited.deadline.cause)
 
         for worker in self._state.newcomers.list_refused(snapshot):
@@ -154,7 +154,7 @@ class DropCheck:
         is_reported = any(seen.key in keys and seen.status.reason for seen in self._context.presence.statuses)
         overdue = {wait.worker for wait in waits if wait.is_overdue}
 
-        batches = [tracker.batches for tracker in self._trackers if tracker.awaited_worker in overdue]
+        batches = [tracker.updates.batches for tracker in self._trackers if tracker.awaited_worker in overdue]
         if overdue.intersection(state.newcomers.list_awaited(snapshot)):
             batches.append(QUALIFYING_BATCHES)
         has_lost_shard = state.shards.find_lost(batches)
@@ -194,7 +194,8 @@ class DropCheck:
             if lease is None or job.is_closed:
                 continue
             if lease.earned:
-                drops[worker] = Reason(cause=Cause.LAGGARD)
+                is_laggard = worker in self._state.snapshot.laggards
+                drops[worker] = Reason(cause=Cause.LAGGARD if is_laggard else Cause.BARRED)
             elif job.time > max(asked_at, lease.claimed_at + chain.deployment.min_hold_period) + seconds_to_leave:
                 drops[worker] = Reason(cause=Cause.STAYED)
         return drops
@@ -229,7 +230,7 @@ class DropCheck:
 
 
 def _find_pipeline_drops(tracker: ReplicaTracker, job: Job) -> dict[int, Reason]:
-    """Return the stages of a pipeline to drop once its round is over, besides the stage with a `fault`.
+    """Return the stages of a pipeline to drop once its round is over, besides those in `faults`.
 
     A refused update is a reason to drop the stage. A missing update and an offence that the watch has noted are
     reasons too, unless something else can explain them: NaN, a closed job, a lost feed or a flood.
@@ -237,7 +238,7 @@ def _find_pipeline_drops(tracker: ReplicaTracker, job: Job) -> dict[int, Reason]
     watch = tracker.watch
     if watch is None or not tracker.is_finished:
         return {}
-    if tracker.has_failed_audit:  # No step is recorded, so a drop could cost the liar's victim its deposit.
+    if tracker.is_spoiled:  # No step is recorded, so a drop could cost the liar's victim its deposit.
         return {}
     drops = {stage: fault.to_drop() for stage, fault in tracker.refusals.items()}
     # A neighbour's false tensor can cause NaN or Inf, so only the verifier's own computation shows who is to blame.
@@ -251,7 +252,10 @@ def _find_pipeline_drops(tracker: ReplicaTracker, job: Job) -> dict[int, Reason]
         if flooder is not None and tracker.undelivered:  # The other stages may have counted fewer steps.
             return drops | {flooder: Reason(cause=Cause.MALFORMED, details="it has flooded the feed")}
         drops = dict.fromkeys(tracker.undelivered, Reason(cause=Cause.NO_UPDATE)) | drops
-    return drops | watch.offences
+    for stage, offence in watch.offences.items():
+        if not (tracker.has_true_tensors and offence.cause is Cause.STRUCK):  # The replay has shown a false alarm.
+            drops[stage] = offence
+    return drops
 
 
 def find_droppable(members: Sequence[Lease], job: Job, witnessed: Collection[LeaseId]) -> set[LeaseId]:

@@ -80,6 +80,7 @@ class PipelineWatch:
         has_begun_in_time: Whether the first step has counted early enough for every stage to stop when it must.
         false_tensor: The first stage that has put another tensor than `compute_steps` has got, and the reason to drop
             that stage. The tensor may be unsigned, so this leads to no report.
+        has_confirmed_tensors: Whether `compute_steps` has confirmed every tensor that was put in this round.
     """
 
     def __init__(
@@ -94,6 +95,7 @@ class PipelineWatch:
         self.is_void = False
         self.has_begun_in_time = False
         self.false_tensor: tuple[int, Reason] | None = None
+        self.has_confirmed_tensors = False
         self._context = context
         self._session = session
         self._clock = session.participant.clock
@@ -191,7 +193,7 @@ class PipelineWatch:
         return None
 
     def compute_steps(self) -> None:
-        """Compute the steps that count and the next one here, and set `false_tensor`. The caller must hold the device.
+        """Compute the steps that count and the next one here, and compare. The caller must hold the device.
 
         Raises:
             NonFiniteError: A step gives NaN or Inf.
@@ -226,6 +228,8 @@ class PipelineWatch:
             after_local_step=end_step,
             on_boundary=compare,
         )
+        has_lost_digests = self._start.has_lost_feed or self._has_relay_restarted(self._read_digests(plan.cursor))
+        self.has_confirmed_tensors = self.false_tensor is None and not has_lost_digests
 
     # Check the signed messages.
 

@@ -2,7 +2,8 @@
 
 Each replica delivers one update for each stage, all from the same weights, and then waits. The verifier merges the
 updates that arrive before the deadline, and the round's record names the merged update for everybody to apply. The
-record only holds the pay, and the audits that release the pay run in `verifier.audits.auditor`.
+record only holds the pay. With `--audit all`, the record waits for the replays of `verifier.rounds.follower`.
+With `--audit sample`, the replays that release the pay run after the record, in `verifier.audits.auditor`.
 
 A `RoundEnd` is a record that still lacks its checkpoint. `plan.parent` is the digest of the previous record, and so
 identifies the round.
@@ -25,7 +26,9 @@ from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ProcessFailedError
 from sentinel_market.verification.claims import digest_weights
 from sentinel_market.verification.qualifying import QUALIFYING_BATCHES
-from verifier.rounds.decision import RoundEnd, RoundSummary, decide_round_end, is_past_deadline
+from verifier.audits.merges import ReplicaMerge
+from verifier.audits.proven import ProvenPay
+from verifier.rounds.decision import RoundEnd, RoundSummary, decide_round_end, is_grace_half_over, is_past_deadline
 from verifier.rounds.drops import DropCheck
 from verifier.rounds.merge import merge_updates
 from verifier.rounds.pipeline import RoundStart
@@ -77,8 +80,10 @@ class Round:
         if self._check_work():
             return True
 
-        # 2. Decide whether a record is due, and whom it pays and drops.
+        # 2. Decide whether a record is due, and whom it pays and drops. A finished replay can change both.
         self.due = end = self._decide()
+        if self._check_replays():
+            return True
         if end is None or self._must_wait(end):
             return False
 
@@ -95,9 +100,7 @@ class Round:
             self._has_diverged = True
             return True
 
-        # 5. Hand the struck replicas to the auditor, and publish the round's message with the merged update.
-        # The loop then sends the record.
-        self._save_strike_outs()
+        # 5. Publish the round's message with the merged update. The loop then sends the record.
         self._publish(end, manifest, harmful)
         return False
 
@@ -115,6 +118,13 @@ class Round:
         is_outdated = self._state.snapshot.job.is_closed and not self._was_closed
         return self.record is not None and not is_outdated
 
+    @property
+    def awaits_replays(self) -> bool:
+        """Whether the record must wait for a replay. Updates whose replays cannot end in time are not recorded."""
+        job = self._state.snapshot.job
+        can_replay = self.can_compute and not self._has_diverged and not is_grace_half_over(job)
+        return can_replay and any(tracker.awaits_replay for tracker in self.trackers)
+
     def read_shards(self) -> None:
         """Read the data of all awaited steps, or note why that fails. Raises MissingShardError in a starved job."""
         shards = self._state.shards
@@ -126,7 +136,7 @@ class Round:
         for tracker in self.trackers:
             tracker.awaits_shard = shards.is_suspended
             if tracker.is_open:
-                failure = shards.find_failure(tracker.batches, snapshot.job)
+                failure = shards.find_failure(tracker.updates.batches, snapshot.job)
                 tracker.awaits_shard = failure is not None
                 first_failure = first_failure or failure
         # A shard that can still arrive does not end the job.
@@ -174,7 +184,7 @@ class Round:
                 try:
                     has_changed = self._check_replica(tracker, is_past_deadline=is_past_deadline)
                 finally:
-                    tracker.free_rows()  # Only one replica's rows are in memory at a time.
+                    tracker.updates.free_rows()  # Only one replica's rows are in memory at a time.
                 if has_changed:  # Checking all replicas can take minutes, in which the device should not idle.
                     self._state.auditor.advance(self._state.snapshot)
                     has_progressed = True
@@ -189,7 +199,25 @@ class Round:
             status = tracker.check_late_work()
         if status is Status.INCOMPLETE:
             status = self.drops.check_overdue_step(tracker)
+        return self._act_on(tracker, status)
 
+    def _check_replays(self) -> bool:
+        """Keep the devices at the replays of `--audit all`, and act on their results. Return whether one has ended."""
+        state = self._state
+        is_possible = self.can_compute and not state.snapshot.job.has_ended
+        requests = [tracker.request_replay() for tracker in self.trackers if is_possible]
+        has_progressed = False
+        try:
+            state.follower.advance(list(filter(None, requests)), is_record_due=self.due is not None)
+            for tracker in self.trackers:
+                has_progressed |= self._act_on(tracker, tracker.check_replay())
+        finally:
+            for tracker in self.trackers:
+                tracker.updates.free_rows()
+        return has_progressed
+
+    def _act_on(self, tracker: ReplicaTracker, status: Status) -> bool:
+        """Excuse or accuse a replica's workers after a check. Return whether the check has changed anything."""
         if status is Status.ACCEPTED:
             self._state.clocks.excuse(tracker.members, self._session.spec.update_seconds)
         elif status is Status.REFUSED:
@@ -197,9 +225,8 @@ class Round:
         return status is not Status.INCOMPLETE
 
     def _accuse(self, tracker: ReplicaTracker) -> None:
-        fault = tracker.fault
-        assert fault is not None
-        self._state.auditor.add_fault(tracker.leases[fault.stage], tracker.replica, fault)
+        for stage, fault in tracker.faults.items():
+            self._state.auditor.add_fault(tracker.leases[stage], tracker.replica, fault)
         self._state.clocks.excuse(tracker.members)  # The other stages may have waited for the faulty stage.
 
     def _check_nan_reports(self) -> bool:
@@ -215,10 +242,10 @@ class Round:
         if self._num_delivered or not reports or any(map(self.drops.find_wait, self.trackers)):
             return False
         first = reports[0]
-        if first.fault or first.failure:
+        if first.faults or first.failure:
             return False
         first.check_nan_report()
-        if first.fault is not None:
+        if first.faults:
             self._accuse(first)
         return True
 
@@ -324,6 +351,8 @@ class Round:
 
     def _is_payable(self, tracker: ReplicaTracker) -> bool:
         """Return whether a record may pay a replica's accepted steps."""
+        if tracker.awaits_replay and not self.awaits_replays:
+            return False
         # A worker that has left can be reported only during the slashable period. Its steps are paid only in the first
         # half of that period, so that there is time left to report a false step.
         snapshot = self._state.snapshot
@@ -356,7 +385,9 @@ class Round:
         return self._shard_failure or self._state.newcomers.failure
 
     def _must_wait(self, end: RoundEnd) -> bool:
-        """Return whether a due record waits. The record of a closed job cannot wait, or nobody would be paid."""
+        """Return whether a due record waits. That of a closed job cannot wait long, or nobody would be paid."""
+        if self.awaits_replays:
+            return True
         if self._state.snapshot.job.is_closed:
             return False
         if self.can_compute and self._state.auditor.is_deciding_damage:
@@ -396,12 +427,16 @@ class Round:
 
     # 5. Publish.
 
-    def _save_strike_outs(self) -> None:
-        """Save the replicas that are struck, also those that the record does not pay. Each will be replayed."""
-        for tracker in self.trackers:
+    def _hand_over(self, paid: Sequence[ReplicaTracker], harmful: tuple[int, ...]) -> int:
+        """Queue the replays that follow the record, and return `RoundMessage.lost_flags`."""
+        auditor = self._state.auditor
+        if isinstance(auditor, ProvenPay):
+            return 0
+        for tracker in self.trackers:  # A struck replica is replayed even if the record does not pay it.
             if tracker.suspicion is not None:
-                self._state.auditor.add_strike_out(tracker.store(), tracker.suspicion)
-                tracker.free_rows()
+                auditor.add_strike_out(tracker.store(), tracker.suspicion)
+                tracker.updates.free_rows()
+        return auditor.add_flags([tracker.recorded for tracker in paid if tracker.recorded], harmful)
 
     def _publish(self, end: RoundEnd, manifest: bytes, harmful: tuple[int, ...]) -> None:
         """Set `record`, and publish the round's message. The other arguments are the result of `merge_updates`."""
@@ -422,7 +457,8 @@ class Round:
         )
         findings, ema_checks = self._state.findings, self._state.ema_checks
         struck = tuple(tracker.replica for tracker in paid if tracker.suspicion)
-        lost_flags = self._state.auditor.add_flags([tracker.recorded for tracker in paid if tracker.recorded], harmful)
+        lost_flags = self._hand_over(paid, harmful)
+        count = self._state.merges.add(self.start.job, record, [_describe_merge(tracker, harmful) for tracker in paid])
         message = RoundMessage(
             job=record.job,
             record=record,
@@ -430,6 +466,7 @@ class Round:
             left_out=(*harmful, *struck),
             struck=struck,
             lost_flags=lost_flags,
+            merged_steps=count.steps,
             drops=tuple(end.dropped[worker] for worker in record.dropped),
             findings=tuple(findings[worker] for worker in record.faulty if worker in findings)[:MAX_FINDINGS],
             failure=end.failure,
@@ -446,3 +483,10 @@ class Round:
         self.record = record
         self._was_closed = is_closed
         ema_checks.merged = [tracker.members for tracker in paid if tracker.replica not in message.left_out]
+
+
+def _describe_merge(tracker: ReplicaTracker, harmful: Sequence[int]) -> ReplicaMerge:
+    is_harmful = tracker.replica in harmful
+    is_merged = not is_harmful and tracker.suspicion is None
+    stages = [stage for stage, contribution in enumerate(tracker.contributions) if contribution and is_merged]
+    return ReplicaMerge(tracker.steps, stages, is_harmful)

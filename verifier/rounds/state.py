@@ -6,12 +6,15 @@ from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import Finding
 from verifier.audits.auditor import Auditor
 from verifier.audits.ema import EmaChecks
+from verifier.audits.merges import MergeLog
+from verifier.audits.proven import ProvenPay
 from verifier.audits.replica import Replayer
 from verifier.checkpoints.evaluation import ValidationEvaluator
 from verifier.checkpoints.manager import CheckpointManager
 from verifier.context import JobContext
 from verifier.court.qualifying import QualifyingSteps
 from verifier.court.reporter import Reporter
+from verifier.rounds.follower import Follower
 from verifier.rounds.newcomers import Newcomers
 from verifier.rounds.obstacles import StorageCheck
 from verifier.rounds.shards import ShardCheck
@@ -23,6 +26,8 @@ class VerifierState:
 
     Attributes:
         snapshot: The job on the chain. The loop replaces the snapshot once per iteration, so a decision sees one block.
+        follower: Runs the replays before each record, which only `--audit all` requests.
+        auditor: Decides the held pay, in the job's mode of audit.
     """
 
     def __init__(self, context: JobContext) -> None:
@@ -40,9 +45,20 @@ class VerifierState:
         self.newcomers = Newcomers(context, self.qualifying_steps)
         self.ema_checks = EmaChecks(context)
         self.replayer = Replayer(session)
-        self.auditor = Auditor(
-            context, self.checkpoints, reporter=self.reporter, replayer=self.replayer, ema_checks=self.ema_checks
-        )
+        self.follower = Follower(context, self.replayer, self.ema_checks.strikes)
+        self.merges = MergeLog(session)
+        self.auditor: Auditor | ProvenPay
+        if session.spec.audits_every_step:
+            self.auditor = ProvenPay(session, reporter=self.reporter, merges=self.merges)
+        else:
+            self.auditor = Auditor(
+                context,
+                self.checkpoints,
+                reporter=self.reporter,
+                replayer=self.replayer,
+                ema_checks=self.ema_checks,
+                merges=self.merges,
+            )
         # The clocks wait for messages, and one update covers all its local steps.
         timeouts = replace(session.spec.rounds, step_seconds=session.spec.update_seconds)
         participant = session.participant

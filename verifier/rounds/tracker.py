@@ -3,45 +3,44 @@
 A replica of several stages first takes its steps, which `verifier.rounds.pipeline` watches. Each stage then delivers
 one update for the steps that count. A stage without an update does not hold up the others, which are merged and paid.
 A replica of one stage has no step to agree on, so its update states its own number of steps.
+
+With `--audit all`, a replica that has delivered still *awaits its replay* (`verifier.rounds.follower`). Its steps count
+towards the end of the round, but the record waits, and `check_replay` can take them back.
 """
 
 import enum
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Executor, Future
-from contextlib import suppress
-from dataclasses import dataclass, replace
-from functools import cache, partial
+from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from torch import Tensor
 
-from sentinel_market.engine.config.training import TrainingConfig, training_config
-from sentinel_market.engine.steps.inputs import list_shards, read_replica_row, train_batch
+from sentinel_market.engine.config.training import training_config
+from sentinel_market.engine.steps.inputs import list_shards, train_batch
 from sentinel_market.engine.steps.merge import Contribution
-from sentinel_market.engine.steps.payloads import decode_gradient, decode_update, max_update_bytes
 from sentinel_market.engine.steps.round import Update, compute_pipeline_updates
-from sentinel_market.engine.steps.stage import Stage
-from sentinel_market.engine.values.batches import LocalSteps
-from sentinel_market.engine.values.codecs.gradients import QuantizedGradient
 from sentinel_market.engine.values.tensors import NonFiniteError
-from sentinel_market.node.job.session import JobSession
 from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import NO_UPDATE, LeaseId
-from sentinel_market.protocol.messages import DivergedMessage, Message, Reason, Signed, UpdateMessage, to_micronats
+from sentinel_market.protocol.messages import DivergedMessage, Reason, Signed, UpdateMessage
 from sentinel_market.protocol.rounds import ReplicaPlan, ReplicaResult
-from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError
-from sentinel_market.utils.mapped import Blob
-from sentinel_market.verification.claims import StepClaim
+from sentinel_market.protocol.waits import find_worker_status
+from sentinel_market.utils.errors import MalformedError
 from sentinel_market.verification.periods import RecordedUpdate
-from sentinel_market.verification.rules import BrokenRuleError, find_broken_rule, require_signed_claim
-from verifier.audits.replica import SignedReplica
-from verifier.audits.spool import StoredReplica, fetch_spooled, store_replica
-from verifier.court.faults import StageFault, Suspicion
+from sentinel_market.verification.rules import BrokenRuleError
+from sentinel_market.verification.update_check import UpdateResult
+from verifier.audits.replica import AuditResult
+from verifier.audits.spool import StoredReplica, store_replica
+from verifier.court.faults import FailedAudit, StageFault, Suspicion
+from verifier.rounds.follower import ReplayRequest
 from verifier.rounds.pipeline import PipelineWatch, RoundStart
 from verifier.rounds.state import VerifierState
+from verifier.rounds.updates import Delivery, ReplicaUpdates
 
-SECOND_COPY: Final = "its key has signed two versions of one step, so a second copy of the key is running"
+FALSE_NAN: Final = "it said that training has diverged, but the step works"
 
 
 class Status(enum.Enum):
@@ -51,20 +50,11 @@ class Status(enum.Enum):
     """
 
     INCOMPLETE = enum.auto()
+    REPLAYING = enum.auto()
     ACCEPTED = enum.auto()
     REFUSED = enum.auto()
     FAILED = enum.auto()
     ABANDONED = enum.auto()
-
-
-@dataclass(frozen=True)
-class _Delivery:
-    """A stage's well-formed update. The pseudo-gradient stays on the disk."""
-
-    signed: Signed[UpdateMessage]
-    contribution: Contribution
-    step_losses: Tensor | None
-    broken_rule: str | None
 
 
 class ReplicaTracker:
@@ -77,13 +67,17 @@ class ReplicaTracker:
         members: The worker of each pipeline stage.
         leases: The lease of each of those workers when the round began.
         watch: The local steps of a pipeline, or None with one stage.
+        updates: The updates that have arrived, and the round's rows.
+        replay: With `--audit all`, the request to replay the replica, until the result is taken in.
         steps: The number of accepted steps.
-        recorded: The accepted update, or None.
-        contributions: For each stage, the update as an input of the merge, or None if the stage has delivered none.
+        recorded: With `--audit sample`, the accepted update, or None.
+        contributions: For each stage, the update as an input of the merge, or None if the stage has none.
         is_flagged: Whether the EMA check has flagged a whole update.
         is_finished: Whether the verifier has stopped taking the replica's updates.
         refusals: The stages with a malformed update.
-        fault: The refused step, or None.
+        faults: The refused step of each stage that is to blame.
+        is_spoiled: Whether a failed replay has voided the round, also for the stages that are not to blame.
+        has_true_tensors: Whether a replay has confirmed all tensors between the stages.
         failure: The reason to end the job, if the replica's steps fail or are too slow on this machine too.
         awaits_shard: Whether the replica lacks a shard, so that the round goes on without the replica.
         nan_reporter: A stage that says that NaN or Inf has prevented its delivery.
@@ -98,13 +92,18 @@ class ReplicaTracker:
         self.members = plan.members
         self.leases = [start.snapshot.leases[member] for member in plan.members]
         self.watch = None if strikes is None else PipelineWatch(context, start, plan, strikes, state.ema_checks.sampler)
+        counter = None if self.watch is None else self.watch.counter
+        self.updates = ReplicaUpdates(context, start, plan, spec=spec, counter=counter)
+        self.replay = ReplayRequest(self.updates.to_signed_replica) if spec.audits_every_step else None
         self.steps = 0
         self.recorded: RecordedUpdate | None = None
         self.contributions: list[Contribution | None] = []
         self.is_flagged = False
         self.is_finished = False
         self.refusals: dict[int, StageFault] = {}
-        self.fault: StageFault | None = None
+        self.faults: dict[int, StageFault] = {}
+        self.is_spoiled = False
+        self.has_true_tensors = False
         self.failure: Reason | None = None
         self.awaits_shard = False
         self.nan_reporter: int | None = None
@@ -116,19 +115,12 @@ class ReplicaTracker:
         self._start = start
         self._config = training_config(spec)
         self._stages = context.process.stages_by_class[spec.compute_class.id]
-        self._deliveries: dict[int, _Delivery] = {}
         self._given_up: set[int] = set()  # The stages that have no refusal, and whose updates are no longer awaited.
         self._newest_updates = (plan.parent,) * len(plan.members)
         # The values of `progress_marker` at which the awaited inputs were last checked, and the steps computed here.
         self._checked_at: tuple[int, int] | None = None
         self._tried_at: tuple[int, int] | None = None
-        self._batch: LocalSteps | None = None
         self._downloading: Future[dict[int, Signed[UpdateMessage]]] = Future()
-
-    @property
-    def batches(self) -> range:
-        """The indices of the batches of all steps that the round allows."""
-        return self.spec.remaining_batches(self.replica, self.plan.cursor)[: self._config.local_steps]
 
     @property
     def is_open(self) -> bool:
@@ -138,7 +130,7 @@ class ReplicaTracker:
     @property
     def is_abandoned(self) -> bool:
         """Whether the replica's round is over, without a step to record."""
-        return self.is_finished and not self.steps
+        return self.is_finished and not self.steps and not self.awaits_replay
 
     @property
     def reports_nan(self) -> bool:
@@ -146,19 +138,19 @@ class ReplicaTracker:
         return self.is_abandoned and self.nan_reporter is not None and not self.refusals and self.nan_cause is None
 
     @property
-    def has_failed_audit(self) -> bool:
-        """Whether a replay before the record has found a false output."""
-        return self.fault is not None and self.fault.audit is not None
+    def awaits_replay(self) -> bool:
+        """Whether the workers have finished, and the record must wait for the replay."""
+        return self.replay is not None and self.replay.is_final
 
     @property
     def undelivered(self) -> list[int]:
         """The stages without a well-formed update."""
-        return [stage for stage in range(len(self.members)) if stage not in self._deliveries]
+        return [stage for stage in range(len(self.members)) if stage not in self.updates.deliveries]
 
     @property
     def compute_ms(self) -> dict[LeaseId, int]:
         """The milliseconds that each worker states for its accepted update."""
-        accepted = self._deliveries if self.steps else {}
+        accepted = self.updates.deliveries if self.steps else {}
         return {self.members[stage]: delivery.signed.message.compute_ms for stage, delivery in accepted.items()}
 
     @property
@@ -209,20 +201,21 @@ class ReplicaTracker:
     def suspicion(self) -> Suspicion | None:
         """Why the replica's steps stay out of the merge, or None."""
         watch = self.watch
-        return watch.suspicion if watch is not None and self.has_counted_steps and not watch.is_void else None
+        if watch is None or not self.has_counted_steps or watch.is_void or self.has_true_tensors:
+            return None
+        return watch.suspicion
 
     def result(self) -> ReplicaResult:
-        """Return the accepted steps, as input for the round record. A false output voids all steps.
+        """Return the accepted steps, as input for the round record.
 
         The plan's steps are limited to those of the replica's class, so that the round waits for no more.
         """
         plan = replace(self.plan, steps=min(self.plan.steps, self._config.local_steps))
-        steps = 0 if self.has_failed_audit else self.steps
-        return ReplicaResult(plan=plan, steps=steps, newest_updates=self._newest_updates)
+        return ReplicaResult(plan=plan, steps=self.steps, newest_updates=self._newest_updates)
 
     def start_download(self, downloader: Executor) -> None:
         """Queue the download of the updates that have arrived. Call this before each `check_work`."""
-        self._downloading = downloader.submit(self._download)
+        self._downloading = downloader.submit(self.updates.download, self.refusals)
 
     def check_work(self) -> Status:
         """Check the steps and the updates that have arrived.
@@ -248,16 +241,42 @@ class ReplicaTracker:
         # 2. Take in the updates.
         for stage, signed in arrived.items():
             try:
-                self._take_update(stage, signed)
+                if not self.updates.take(stage, signed):
+                    self._given_up.add(stage)  # It counts as no update.
             except MalformedError as error:
                 self.refusals[stage] = StageFault(stage=stage, cursor=self.plan.cursor, reason=str(error))
         for stage in self._list_owing():
-            if self._find_message(DivergedMessage, stage) is not None:
+            if self.updates.find_message(DivergedMessage, stage) is not None:
                 self._given_up.add(stage)
                 self.nan_reporter = stage
                 if watch is not None:
                     watch.suspect_inputs(stage)
         return Status.INCOMPLETE if self._list_owing() else self._finish()
+
+    def request_replay(self) -> ReplayRequest | None:
+        """Return the request with the steps that are known by now, or None if the replica needs no replay."""
+        if self.replay is None or not (self.is_open or self.awaits_replay):
+            return None
+        self.replay.num_steps = self._read_progress() if self.watch is None else self.watch.counter.num_steps
+        return self.replay
+
+    def _read_progress(self) -> int:
+        """Return the steps that the worker of a single stage says it has begun. They are only a hint."""
+        seen = find_worker_status(self._context.presence.statuses, self.leases[0].key)
+        progress = seen.status.progress if seen else None
+        return min(progress.steps, len(self.updates.batches)) if progress and progress.run == self.plan.run else 0
+
+    def check_replay(self) -> Status:
+        """Act on the result of the requested replay, if it has ended."""
+        request = self.replay
+        if request is None or request.result is None:
+            return Status.INCOMPLETE
+        status = self._conclude(request.result.result)
+        strikes = self._ema_checks.strikes
+        if strikes is not None and request.learner is not None and self.has_true_tensors:
+            strikes.pass_replay(self.members, request.learner)
+        self.replay = None
+        return status
 
     def check_late_work(self) -> Status:
         """End the round of a pipeline that has had the time to deliver. Any other replica is only late."""
@@ -313,17 +332,19 @@ class ReplicaTracker:
         return self.check_awaited_inputs()
 
     def check_nan_report(self) -> None:
-        """Test the report of NaN or Inf by computing here. This sets `failure`, `fault` or `nan_cause`."""
+        """Test the report of NaN or Inf by computing here. This sets `failure`, `faults` or `nan_cause`."""
         assert self.nan_reporter is not None
         with self._context.main_device.lock:
             self._check_for_divergence()
         if self.failure is not None:
             return
-        if self.watch is None:
-            reason = "it said that training has diverged, but the step works"
-            self.fault = StageFault(stage=self.nan_reporter, cursor=self.plan.cursor, reason=reason)
+        if self.watch is None or self.watch.has_confirmed_tensors:
+            self._blame_false_nan(self.nan_reporter)
         else:  # A neighbour's false tensor may have made the steps fail there.
             self.nan_cause = self.watch.false_tensor or (self.nan_reporter, Reason(cause=Cause.STOPPED_EARLY))
+
+    def _blame_false_nan(self, stage: int) -> None:
+        self.faults[stage] = StageFault(stage=stage, cursor=self.plan.cursor, reason=FALSE_NAN, bars_account=True)
 
     def run_trial_step(self, weights: Sequence[Tensor]) -> None:
         """Compute the replica's first step of this round from these weights, in the main class.
@@ -337,18 +358,14 @@ class ReplicaTracker:
         with context.main_device.lock:
             compute_pipeline_updates(context.stages, weights, batch, config=training_config(spec))
 
-    def free_rows(self) -> None:
-        """Free the rows, which are read again if needed."""
-        self._batch = None
-
     def store(self) -> RecordedUpdate:
         """Write the replica's signed messages into the spool for a later replay, and return their identifiers."""
-        plan, snapshot, replica = self.plan, self._start.snapshot, self._to_signed_replica()
+        plan, snapshot, replica = self.plan, self._start.snapshot, self.updates.to_signed_replica()
         first_message = replica.updates[min(replica.updates)] if replica.updates else replica.steps[0][-1]
         stored = StoredReplica(
             plan=plan,
             checkpoint=snapshot.plan.checkpoint,
-            shards=list_shards(self._session.spec, self._context.corpus, self.batches),
+            shards=list_shards(self._session.spec, self._context.corpus, self.updates.batches),
             updates={stage: signed.envelope for stage, signed in replica.updates.items()},
             steps={stage: [signed.envelope for signed in messages] for stage, messages in replica.steps.items()},
         )
@@ -363,206 +380,125 @@ class ReplicaTracker:
             is_merged=self.suspicion is None,
         )
 
-    # Take in the updates.
-
     def _list_owing(self) -> list[int]:
         """Return the stages whose updates are awaited."""
         return [stage for stage in self.undelivered if stage not in self.refusals and stage not in self._given_up]
 
-    def _find_message[M: Message](self, kind: type[M], stage: int) -> Signed[M] | None:
-        plan = self.plan
-        feed = self._session.feed
-        return feed.find_step_message(kind, self.leases[stage], plan.run, replica=plan.replica, cursor=plan.cursor)
-
-    def _download(self) -> dict[int, Signed[UpdateMessage]]:
-        """Return the new updates whose blobs are on the disk now, or are too large."""
-        arrived = {}
-        for stage in range(len(self.members)):
-            signed = self._find_message(UpdateMessage, stage)
-            if signed is None or stage in self._deliveries or stage in self.refusals:
-                continue
-            with suppress(MalformedError):  # `_take_update` meets the same error.
-                if _fetch_update(self._session, signed.message.blob, self._stages[stage], self._config) is None:
-                    continue
-            arrived[stage] = signed
-        return arrived
-
-    def _take_update(self, stage: int, signed: Signed[UpdateMessage]) -> None:
-        """Match an update with the verifier's weights and rows. Raises MalformedError."""
-        model, message, plan = self._stages[stage], signed.message, self.plan
-        if self.watch is None:
-            self._require_own_steps(message)
-        elif (message.steps, message.previous) != self._find_last_step(stage):
-            self._given_up.add(stage)  # It counts as no update.
-            return
-        batch = self._read_batch().take_steps(message.steps)
-        blob = _require_update(self._session, message.blob, model, self._config)
-        update = decode_update(blob, model, batch, config=self._config)
-        claim = StepClaim(self._start.weights[stage], batch, update)
-        require_signed_claim(
-            model,
-            claim,
-            message.claim,
-            config=self._config,
-            class_id=self.spec.compute_class.id,
-            weights_digest=self._start.weights_digests[stage],
-        )
-        _require_stated_values(message, update)
-
-        # The merge reads the update and its rows from the disk, so that memory does not grow with the replicas.
-        contribution = replace(
-            Contribution.for_batch(batch, update.gradient, self._config),
-            load=cache(partial(_read_gradient, self._session, message.blob, model, self._config)),
-            read_row=partial(read_replica_row, self._session.spec, self._context.corpus, plan.replica, plan.cursor),
-        )
-        broken_rule = find_broken_rule(model, update)
-        self._deliveries[stage] = _Delivery(signed, contribution, update.step_losses, broken_rule)
-
-    def _find_last_step(self, stage: int) -> tuple[int, str]:
-        """Return the number of steps that count, and the digest of a stage's message about the last such step."""
-        assert self.watch is not None
-        counted = self.watch.counter.counted
-        return len(counted), counted[-1][stage].digest
-
-    def _require_own_steps(self, message: UpdateMessage) -> None:
-        """Check the update of a replica with one stage."""
-        if message.previous != self.plan.parent:
-            if self._session.feed.has_signed_twice(self.leases[0]):
-                raise MalformedError(SECOND_COPY)
-            raise MalformedError("the update does not follow the previous one")
-        most_steps = len(self.batches)
-        if not 1 <= message.steps <= most_steps:
-            raise MalformedError(f"the update states {message.steps} steps, and may have 1 to {most_steps}")
-
     # End the replica's round.
 
-    def _finish(self) -> Status:
-        """Accept the updates that have arrived, and wait for no more."""
-        fault = next(iter(self.refusals.values()), None)
-        is_complete = len(self._deliveries) == len(self.members)
+    @property
+    def _can_record(self) -> bool:
+        """Whether the delivered updates are enough for a record."""
         # The stages may have counted other steps than a new feed does, so a missing update then proves nothing.
-        if self._deliveries and (is_complete or not self._start.has_lost_feed):
-            try:
-                fault = self._audit_before_record() or fault
-            except BrokenRuleError as error:
-                self.failure = Reason.from_error(error)
-                return Status.FAILED
-            self._accept_updates()
-        elif fault is None:
-            return self._abandon()
-        self.fault = fault
-        self.is_finished = True
-        return Status.ACCEPTED if fault is None else Status.REFUSED
+        return bool(self.updates.deliveries) and not (self.undelivered and self._start.has_lost_feed)
 
-    def _audit_before_record(self) -> StageFault | None:
-        """Replay the replica if an update breaks a rule, or if the job audits every step. Return the fault, or None.
+    def _finish(self) -> Status:
+        """Wait for no more updates, and have the replica replayed if it needs that before its record."""
+        if self.replay is not None and (self._can_record or self.suspicion):
+            self.replay.is_final = self.is_finished = True
+            self.steps = self.updates.to_signed_replica().num_steps if self._can_record else 0
+            return Status.REPLAYING
+        # Other replicas would have to wait for the test of a report of NaN, so in a swarm it follows the record.
+        tests_nan = self.nan_reporter is not None and len(self._start.snapshot.plan.replicas) == 1
+        needs_replay = self._can_record and (tests_nan or self.updates.broken_rule is not None)
+        return self._conclude(self._replay_now if needs_replay else lambda: None)
 
-        Raises:
-            BrokenRuleError: A true update breaks a rule. Every later one could break it too, and cost a whole replay.
-        """
-        broken_rule = next(filter(None, (delivery.broken_rule for delivery in self._deliveries.values())), None)
-        if broken_rule is None and not self.spec.audits_every_step:
-            return None
+    def _replay_now(self) -> AuditResult:
+        device = self._context.main_device
+        with device.lock:
+            return self._replayer.audit(self.updates.to_signed_replica(), device)
+
+    def _conclude(self, get_result: Callable[[], AuditResult | None]) -> Status:
+        """Decide what is recorded and who is to blame. Without a replay, `get_result` returns None."""
         try:
-            failures = self._replayer.audit(self._to_signed_replica(), self._context.main_device)
+            result = get_result()
         except MalformedError as error:  # The replay diverges, and blames nobody.
-            raise BrokenRuleError(broken_rule or str(error)) from None
-        if not failures:
-            if broken_rule:
-                raise BrokenRuleError(broken_rule)
-            return None
-        failed = failures[0]
-        return StageFault(
-            stage=failed.claim.stage,
-            cursor=failed.claim.signed.message.cursor,
-            reason=failed.reason,
-            trigger=Trigger.RULE if broken_rule else Trigger.RANDOM_AUDIT,
-            details=broken_rule or "",
-            audit=failed,
+            is_reported = self.nan_reporter is not None
+            broken_rule = BrokenRuleError(self.updates.broken_rule or str(error))
+            return self._fail(Reason(cause=Cause.DIVERGED) if is_reported else Reason.from_error(broken_rule))
+        failures = result.failures if result else ()
+        if (
+            result and self.updates.broken_rule and not failures
+        ):  # Each later update could break it too, and cost a replay.
+            return self._fail(Reason.from_error(BrokenRuleError(self.updates.broken_rule)))
+
+        self.has_true_tensors = result is not None and all(failed.is_update for failed in failures)
+        replaces_updates = self.spec.audits_every_step and self.has_true_tensors
+        self.is_spoiled = bool(failures) and not replaces_updates
+        flagged = self.updates.screen(self._ema_checks.updates) if self._can_record and self.suspicion is None else {}
+        self.is_flagged = bool(flagged)
+        self.faults = {} if self.is_spoiled else dict(self.refusals)
+        for failed in failures:
+            self.faults[failed.claim.stage] = self._describe_failure(failed, flagged.get(failed.claim.stage))
+        if self.has_true_tensors and not self._start.has_lost_feed:
+            for stage in self.undelivered:
+                if self.updates.find_message(DivergedMessage, stage) is not None:
+                    self._blame_false_nan(stage)
+
+        accepted = {stage: delivery for stage, delivery in self.updates.deliveries.items() if stage not in self.faults}
+        self.steps = 0
+        if self._can_record and accepted and not self.is_spoiled:
+            self._accept_updates(accepted, result.substitutes if result and replaces_updates else {})
+            self._keep_for_audit(flagged)
+        self.is_finished = True
+        if self.faults:
+            return Status.REFUSED
+        return Status.ACCEPTED if self.steps else Status.ABANDONED
+
+    def _fail(self, failure: Reason) -> Status:
+        self.failure = failure
+        self.steps = 0
+        return Status.FAILED
+
+    def _describe_failure(self, failed: FailedAudit, flagged: UpdateResult | None) -> StageFault:
+        """Return the fault of a false output, with the check that has seen it before the replay, if any."""
+        stage, suspicion = failed.claim.stage, self.suspicion
+        fault = partial(
+            StageFault, stage=stage, cursor=failed.claim.signed.message.cursor, reason=failed.reason, audit=failed
         )
+        if suspicion is not None and suspicion.stage == stage:
+            return fault(trigger=suspicion.trigger, details=suspicion.details, ema=suspicion.ema)
+        if suspicion is not None:
+            return fault(trigger=suspicion.trigger, details=f"stage {suspicion.stage} was struck")
+        if flagged is not None and flagged.outlier is not None:
+            return fault(trigger=Trigger.EMA_CHECK, details=flagged.outlier.details, ema=flagged.outlier.history)
+        if self.updates.broken_rule:
+            return fault(trigger=Trigger.RULE, details=self.updates.broken_rule)
+        return fault(trigger=Trigger.FULL_AUDIT)
 
-    def _accept_updates(self) -> None:
+    def _accept_updates(self, accepted: Mapping[int, Delivery], substitutes: Mapping[int, Update]) -> None:
+        """Prepare the merge of the accepted updates, and of the verifier's own updates for the other stages."""
+        contributions = {stage: self.updates.substitute(stage, update) for stage, update in substitutes.items()}
+        contributions |= {stage: delivery.contribution for stage, delivery in accepted.items()}
+        digests = {stage: delivery.signed.digest for stage, delivery in accepted.items()}
+        stages = range(len(self.members))
+        self.contributions = [contributions.get(stage) for stage in stages]
+        self._newest_updates = tuple(digests.get(stage, NO_UPDATE) for stage in stages)
+        self.steps = accepted[min(accepted)].signed.message.steps
+
+    def _keep_for_audit(self, flagged: Mapping[int, UpdateResult]) -> None:
+        """Store the accepted replica with its flags for a replay after the record, unless the job needs none."""
+        if self.spec.audits_every_step:
+            for stage in flagged.keys() - self.faults.keys():
+                self._ema_checks.updates.learn(flagged[stage])
+            return
         self.recorded = recorded = self.store()
-        if self.suspicion is None:
-            self._screen_updates(recorded.digest)
-        deliveries = [self._deliveries.get(stage) for stage in range(len(self.members))]
-        self.contributions = [delivery.contribution if delivery else None for delivery in deliveries]
-        self._newest_updates = tuple(delivery.signed.digest if delivery else NO_UPDATE for delivery in deliveries)
-        self.steps = recorded.steps
-
-    def _screen_updates(self, digest: str) -> None:
-        """Check the whole updates. A flag only leads to a replay after the record."""
-        checks = self._ema_checks
-        for stage, delivery in self._deliveries.items():
-            message = delivery.signed.message
-            gradient = delivery.contribution.load()
-            result = checks.updates.observe(
-                stage, message.worker, message.cursor, gradient, message.steps, delivery.step_losses
-            )
-            if result.outlier is None:
-                continue
-            self.is_flagged = True
-            if self.spec.audits_every_step:  # The replay has run already.
-                checks.updates.learn(result)
-            else:
-                checks.flagged_updates.setdefault(digest, []).append(result)
+        if flagged:
+            self._ema_checks.flagged_updates[recorded.digest] = list(flagged.values())
 
     def _abandon(self) -> Status:
         """End the replica's round without any step to record."""
         self.is_finished = True
         return Status.ABANDONED
 
-    def _to_signed_replica(self) -> SignedReplica:
-        counted = [] if self.watch is None else self.watch.counter.counted
-        return SignedReplica(
-            spec=self.spec,
-            weights=self._start.weights,
-            batch=self._read_batch(),
-            steps=dict(enumerate(zip(*counted, strict=True))),
-            updates={stage: delivery.signed for stage, delivery in self._deliveries.items()},
-        )
-
-    def _read_batch(self) -> LocalSteps:
-        """Return the rows of all steps that the round allows."""
-        if self._batch is None:
-            plan = self.plan
-            self._batch = train_batch(
-                self.spec, self._context.corpus, plan.replica, plan.cursor, position=plan.position
-            )
-        return self._batch
-
     def _check_for_divergence(self) -> None:
         """Compute the awaited steps in all stages, as their workers do, and set `failure` if training has diverged."""
         try:
             if self.watch is None:
-                compute_pipeline_updates(self._stages, self._start.weights, self._read_batch(), config=self._config)
+                compute_pipeline_updates(
+                    self._stages, self._start.weights, self.updates.read_rows(), config=self._config
+                )
             else:
                 self.watch.compute_steps()
         except NonFiniteError:
             self.failure = Reason(cause=Cause.DIVERGED)
-
-
-def _require_stated_values(message: UpdateMessage, update: Update) -> None:
-    """Raise MalformedError unless the loss and the audit key in a message fit its update."""
-    loss = update.loss
-    if message.loss != (None if loss is None else to_micronats(loss)):
-        raise MalformedError("the stated loss does not follow from the update")
-    # No proof is owed for an update without a key, so every update is checked for a missing key.
-    if message.audit_key is None and not update.gradient.is_zero():
-        raise MalformedError("the update has a gradient, but states no audit key")
-
-
-def _fetch_update(session: JobSession, digest: str, model: Stage, config: TrainingConfig) -> Blob | None:
-    return fetch_spooled(session, digest, max_bytes=max_update_bytes(model, config))
-
-
-def _require_update(session: JobSession, digest: str, model: Stage, config: TrainingConfig) -> Blob:
-    blob = _fetch_update(session, digest, model, config)
-    if blob is None:
-        raise CoordinatorUnavailableError(f"the coordinator lacks the update {digest[:12]}")
-    return blob
-
-
-def _read_gradient(session: JobSession, digest: str, model: Stage, config: TrainingConfig) -> QuantizedGradient:
-    # As a method, this would make a reference cycle through the contributions, which keeps the round's files open.
-    return decode_gradient(_require_update(session, digest, model, config), model, config)

@@ -19,7 +19,7 @@ from torch import Tensor
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.steps.stage import Stage
 from sentinel_market.engine.steps.step import BoundaryCallback, mean_loss, run_all_stages
-from sentinel_market.engine.values.batches import LocalSteps
+from sentinel_market.engine.values.batches import Batch, LocalSteps
 from sentinel_market.engine.values.codecs.gradients import QuantizedGradient, digest_block_sums, quantize_chunks
 from sentinel_market.engine.values.gradient import MicrobatchOutput
 
@@ -75,13 +75,21 @@ def compute_pipeline_updates(
     """
     local_updates = [LocalUpdate(model, own, config) for model, own in zip(stages, weights, strict=True)]
     for batch, lr in zip(steps.batches(config), steps.learning_rates(config), strict=True):
-        # Each step drains the pipeline: no stage applies a step before all stages have finished its passes.
-        outputs = run_all_stages(stages, batch, config, on_boundary)
-        for local_update in local_updates:
-            local_update.apply_step(lr, outputs)
-        if after_local_step(mean_loss(outputs)):
+        if after_local_step(take_pipeline_step(local_updates, batch, lr, on_boundary=on_boundary)):
             break
     return [local_update.finish(with_secret=with_secret) for local_update in local_updates]
+
+
+def take_pipeline_step(
+    local_updates: Sequence[LocalUpdate], batch: Batch, lr: float, *, on_boundary: BoundaryCallback
+) -> float:
+    """Take one local step in all stages, and return its loss. Raises NonFiniteError."""
+    # Each step drains the pipeline: no stage applies a step before all stages have finished its passes.
+    stages = [local_update.model for local_update in local_updates]
+    outputs = run_all_stages(stages, batch, local_updates[0].config, on_boundary)
+    for local_update in local_updates:
+        local_update.apply_step(lr, outputs)
+    return mean_loss(outputs)
 
 
 def compute_update(
@@ -108,9 +116,9 @@ class LocalUpdate:
     """
 
     def __init__(self, model: Stage, weights: Tensor, config: TrainingConfig) -> None:
-        self._model = model
+        self.model = model
         self._weights = weights
-        self._config = config
+        self.config = config
         self._norms: list[float] = []
         self._losses: list[float] = []
         model.load_weights(weights)
@@ -126,15 +134,15 @@ class LocalUpdate:
         Raises:
             NonFiniteError: The gradient contains NaN or Inf.
         """
-        self._norms.append(self._model.step_locally(lr, self._config))
-        if self._model.is_last:
+        self._norms.append(self.model.step_locally(lr, self.config))
+        if self.model.is_last:
             self._losses.append(mean_loss(outputs))
 
     def finish(self, *, with_secret: bool = False) -> Update:
         """Return the quantized pseudo-gradient of the applied steps. There must be at least one."""
-        model, norms = self._model, self._norms
+        model, norms = self.model, self._norms
         gradient = model.compute_pseudo_gradient(self._weights)
-        quantized = quantize_chunks(gradient.__getitem__, model.size, self._config.bits)
+        quantized = quantize_chunks(gradient.__getitem__, model.size, self.config.bits)
         secret = _compute_secret(gradient, quantized) if with_secret else None
         if secret:
             # At a small learning rate, the local weights move by so few codes that an update can reveal the exact

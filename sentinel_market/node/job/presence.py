@@ -10,12 +10,22 @@ from sentinel_market.node.participant import Participant
 from sentinel_market.protocol.listing import ListedRole
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import to_printable
-from sentinel_market.protocol.status import MAX_AWAITED, RENEWALS_PER_CONTACT_PERIOD, Awaited, SeenStatus, State, Status
+from sentinel_market.protocol.status import (
+    MAX_AWAITED,
+    RENEWALS_PER_CONTACT_PERIOD,
+    Awaited,
+    Progress,
+    SeenStatus,
+    State,
+    Status,
+)
 from sentinel_market.utils.errors import CoordinatorUnavailableError, ProtocolMismatchError
 
 log = logging.getLogger(__name__)
 
 _EXIT_SECONDS: Final = 5
+_PROGRESS_SECONDS: Final = 2
+"""Where workers state their progress, they and the verifier renew this often. A replay lags by up to both delays."""
 
 
 class Presence(BackgroundLoop):
@@ -25,16 +35,19 @@ class Presence(BackgroundLoop):
 
     Attributes:
         statuses: The statuses of the last successful read. Their ages do not advance between reads.
+        progress: A worker sets this, and each later renewal states it.
     """
 
     def __init__(self, participant: Participant, job_id: str, role: ListedRole) -> None:
         super().__init__(_EXIT_SECONDS)
         self.statuses: tuple[SeenStatus, ...] = ()
+        self.progress: Progress | None = None
         self._participant = participant
         self._clock = participant.clock
         self._job_id = job_id
         self._role: ListedRole = role
         self._contact_seconds = participant.chain.network.contact_seconds
+        self._renewal_seconds = self._contact_seconds / RENEWALS_PER_CONTACT_PERIOD
         self._status: Status | None = None
         self._sent: Status | None = None
         self._renewed_at = -math.inf
@@ -55,6 +68,12 @@ class Presence(BackgroundLoop):
         if previous is None or (previous.state, previous.reason) != (status.state, status.reason):
             self._wake.set()
 
+    def renew_often(self) -> None:
+        """Renew so often from now on that the verifier can follow the workers' progress."""
+        if self._renewal_seconds > _PROGRESS_SECONDS:
+            self._renewal_seconds = _PROGRESS_SECONDS
+            self._wake.set()
+
     def clear_awaited(self) -> None:
         """Name no awaited worker until the next `set`. The status is sent at once if a worker was named."""
         if self._status is not None and self._status.awaited:
@@ -63,9 +82,9 @@ class Presence(BackgroundLoop):
 
     def _run_until_closed(self) -> None:
         while not self._closed.is_set():
-            next_renewal = self._clock.now() + self._contact_seconds / RENEWALS_PER_CONTACT_PERIOD
+            started_at = self._clock.now()
             self.renew()
-            self._wake.wait(max(0, next_renewal - self._clock.now()))
+            self._wake.wait(max(0, started_at + self._renewal_seconds - self._clock.now()))
             self._wake.clear()
         if self._status is not None and self._status != self._sent:
             _put_status(self._participant, self._job_id, self._status)
@@ -76,7 +95,7 @@ class Presence(BackgroundLoop):
         status = self._status
         if status is None:
             return
-        statuses = _put_status(self._participant, self._job_id, status)
+        statuses = _put_status(self._participant, self._job_id, status.model_copy(update={"progress": self.progress}))
         if statuses is None:
             self._renewed_at = -math.inf
             return

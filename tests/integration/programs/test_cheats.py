@@ -36,7 +36,7 @@ from tests.integration.programs.misbehavior import (
     run_with_faulty_worker,
 )
 from tests.support.command_line import PASSWORD, CommandLine
-from verifier.audits.replays import replay_local_steps
+from verifier.audits.background import replay_local_steps
 from verifier.service import serve
 from worker.trainer import StageTrainer
 

@@ -47,6 +47,7 @@ def test_a_wrong_key_voids_the_round_and_is_not_reported(start_job: StartJob) ->
     assert job.reported == []
 
 
+@pytest.mark.usefixtures("reports_glitches")
 def test_a_false_step_with_a_wrong_key_is_reported(start_job: StartJob) -> None:
     job = start_job(audit="all")
     job.train()
@@ -55,6 +56,7 @@ def test_a_false_step_with_a_wrong_key_is_reported(start_job: StartJob) -> None:
     assert job.reported == [FIRST]
 
 
+@pytest.mark.usefixtures("reports_glitches")
 def test_a_wrong_key_does_not_shield_another_stage(start_job: StartJob) -> None:
     job = start_job(stages=2, audit="all")
     job.train()
@@ -63,11 +65,11 @@ def test_a_wrong_key_does_not_shield_another_stage(start_job: StartJob) -> None:
     assert job.reported == [SECOND]
 
 
-def test_the_first_of_two_wrong_keys_is_blamed(start_job: StartJob) -> None:
+def test_two_wrong_keys_are_both_blamed(start_job: StartJob) -> None:
     job = start_job(stages=2, audit="all")
     job.train(change=state_key(WRONG, workers=(FIRST, SECOND)))
 
-    assert job.dropped == {FIRST}
+    assert job.dropped == {FIRST, SECOND}
 
 
 def test_a_wrong_key_in_a_pay_period_freezes_the_pay_and_is_not_reported(start_job: StartJob) -> None:
@@ -106,6 +108,7 @@ def test_a_successor_repeats_a_step_with_a_key_of_its_own(start_job: StartJob) -
     assert job.paid_steps(successor) == ROUNDS.steps
 
 
+@pytest.mark.usefixtures("reports_glitches")
 def test_no_message_blob_evidence_or_log_holds_a_secret(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

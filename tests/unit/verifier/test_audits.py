@@ -32,7 +32,7 @@ from testbed.scripted_job import (
 )
 from tests.unit.verifier.pay import skip_time
 from verifier.rounds.round import MAX_PROCESS_FAILURES
-from verifier.rounds.tracker import SECOND_COPY
+from verifier.rounds.updates import SECOND_COPY
 
 SECOND = LeaseId(1, 1)
 IN_PADDING = {0: ("gradient", torch.ones_like)}
@@ -75,13 +75,14 @@ def test_each_new_lease_has_a_qualifying_step(start_job: StartJob) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("reports_glitches")
 def test_a_restart_of_the_verifier_gives_no_second_qualifying_step(start_job: StartJob) -> None:
     job = start_job(audit="all")
     job.train(4)
     job.restart_verifier()
     job.train(lies=SMALL_LIE)
 
-    assert causes(job) == [(FIRST, 4, Trigger.RANDOM_AUDIT)]
+    assert causes(job) == [(FIRST, 4, Trigger.FULL_AUDIT)]
     assert job.reported == [FIRST]
 
 
@@ -99,6 +100,7 @@ def test_a_broken_rule_is_audited_at_once_and_voids_the_round(start_job: StartJo
     assert job.last_round.drops == (Reason(cause=Cause.FAULT, details=job.findings[0].reason),)
 
 
+@pytest.mark.usefixtures("reports_glitches")
 def test_with_all_every_update_is_audited_before_its_record(start_job: StartJob) -> None:
     job = start_job(audit="all")
     job.train()
@@ -106,11 +108,12 @@ def test_with_all_every_update_is_audited_before_its_record(start_job: StartJob)
 
     job.train(lies=SMALL_LIE)
 
-    assert causes(job) == [(FIRST, 4, Trigger.RANDOM_AUDIT)]
+    assert causes(job) == [(FIRST, 4, Trigger.FULL_AUDIT)]
     assert job.reported == [FIRST]
 
 
 @pytest.mark.parametrize("is_violation", [True, False])
+@pytest.mark.usefixtures("reports_glitches")
 def test_a_finding_reaches_the_rounds_message_and_any_report(start_job: StartJob, is_violation: bool) -> None:
     job = start_job(audit="all")
     job.train()
@@ -221,7 +224,6 @@ def test_a_step_that_is_not_deterministic_ends_the_job_and_blames_nobody(start_j
     job, factors = start_job(audit="all"), itertools.count(2)
     job.train()
     job.verifier.stages[0].lie = ("gradient", lambda gradient: gradient / next(factors))
-    job.verifier.replays.is_held = True
     job.train()
 
     assert job.records[-1].last
@@ -258,6 +260,7 @@ def test_a_broken_device_is_not_blamed_on_the_job(start_job: StartJob, monkeypat
         job.train()
 
 
+@pytest.mark.usefixtures("reports_glitches")
 def test_a_replay_that_overflows_is_a_violation(start_job: StartJob) -> None:
     job = start_job(audit="all")
     job.train()
@@ -269,6 +272,7 @@ def test_a_replay_that_overflows_is_a_violation(start_job: StartJob) -> None:
 
 
 @pytest.mark.parametrize("slashes", [False, True])
+@pytest.mark.usefixtures("reports_glitches")
 def test_in_a_gpu_class_a_cheat_is_reported_only_if_the_network_slashes_there(
     start_job: StartJob, slashes: bool
 ) -> None:
@@ -282,6 +286,7 @@ def test_in_a_gpu_class_a_cheat_is_reported_only_if_the_network_slashes_there(
 
 
 @pytest.mark.parametrize("damage", ["*.json", "*.safetensors"])
+@pytest.mark.usefixtures("reports_glitches")
 def test_without_an_intact_qualifying_step_a_cheat_is_only_dropped(start_job: StartJob, damage: str) -> None:
     job = start_job(audit="all")
     job.train()
@@ -293,6 +298,7 @@ def test_without_an_intact_qualifying_step_a_cheat_is_only_dropped(start_job: St
     assert job.reported == []
 
 
+@pytest.mark.usefixtures("reports_glitches")
 def test_a_false_step_that_was_found_before_a_crash_is_audited_again(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -594,7 +594,7 @@ def test_a_report_of_nan_in_the_first_step_is_computed_before_anybody_is_dropped
         pipeline.stop(stage=1, has_diverged=True)
     job.settle()
 
-    expected = {FIRST: Cause.MALFORMED} if has_liar else {MIDDLE: Cause.STOPPED_EARLY}
+    expected = {FIRST: Cause.MALFORMED} if has_liar else {MIDDLE: Cause.FAULT}
     assert {worker: cause for worker, cause in list_drops(job).items() if worker in MEMBERS} == expected
 
 
@@ -613,6 +613,7 @@ def test_a_report_of_nan_in_the_first_step_is_computed_before_anybody_is_dropped
         (2, "gradient", "pseudo-gradient"),
     ],
 )
+@pytest.mark.usefixtures("reports_glitches")
 def test_a_replay_blames_the_stage_with_the_first_false_output(
     start_job: StartJob, stage: int, output: str, name: str, audit: str
 ) -> None:
@@ -622,7 +623,10 @@ def test_a_replay_blames_the_stage_with_the_first_false_output(
     assert_only_slashable(job, MEMBERS[stage])
     assert job.findings[0].reason == f"its {name} differs from the replay"
     pay = [StepTotals(frozen=STEPS) if member == MEMBERS[stage] else StepTotals(burnt=STEPS) for member in MEMBERS]
-    assert [read_pay(job, member) for member in MEMBERS] == (pay if audit == "sample" else [StepTotals()] * 3)
+    if audit == "all":  # Only a false tensor costs the other stages their round.
+        pay = [StepTotals(**{"burnt" if member == MEMBERS[stage] else "released": STEPS}) for member in MEMBERS]
+        pay = pay if output == "gradient" else [StepTotals()] * 3
+    assert [read_pay(job, member) for member in MEMBERS] == pay
 
 
 def test_of_two_cheats_in_a_replica_only_the_one_with_true_inputs_is_blamed(start_job: StartJob) -> None:

@@ -32,6 +32,7 @@ from testbed.in_memory import CONTACT_SECONDS, JOB, MemoryCoordinator
 from testbed.rounds import train_round
 from testbed.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, overflow, scale
 from verifier.rounds.tracker import ReplicaTracker
+from verifier.rounds.updates import ReplicaUpdates
 
 SECOND, THIRD = LeaseId(1, 1), LeaseId(2, 1)
 BRIEF = replace(ROUNDS, seconds=5)
@@ -73,7 +74,7 @@ def test_the_next_update_is_downloaded_while_one_is_checked(
         job.train(replica=replica, settle=False)
     second_blob = job.messages(UpdateMessage)[1].blob
     is_requested, overlaps = threading.Event(), []
-    get_blob, take_update = MemoryCoordinator.get_blob, ReplicaTracker._take_update
+    get_blob, take_update = MemoryCoordinator.get_blob, ReplicaUpdates.take
 
     def download(coordinator: MemoryCoordinator, job_id: str, digest: str, *, max_bytes: int) -> bytes | None:
         if digest == second_blob:
@@ -85,7 +86,7 @@ def test_the_next_update_is_downloaded_while_one_is_checked(
         return take_update(*args, **kwargs)
 
     monkeypatch.setattr(MemoryCoordinator, "get_blob", download)
-    monkeypatch.setattr(ReplicaTracker, "_take_update", check)
+    monkeypatch.setattr(ReplicaUpdates, "take", check)
     job.settle()
 
     assert overlaps == [True, True]
@@ -143,9 +144,10 @@ def test_a_verifier_keeps_no_update_in_memory_and_one_of_each_pay_period_on_disk
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{"stages": 2}, {"local_steps": 2}])
-def test_a_false_update_is_left_out_with_its_replica_and_reported(start_job: StartJob, options: dict[str, Any]) -> None:
+@pytest.mark.usefixtures("reports_glitches")
+def test_a_false_output_is_left_out_with_its_replica_and_reported(start_job: StartJob, options: dict[str, Any]) -> None:
     job = start_job(replicas=2, audit="all", **options)
-    job.train_round(lies={FIRST: NUDGE})
+    job.train_round(lies={FIRST: ("activation", NUDGE[1]) if "stages" in options else NUDGE})
 
     assert job.dropped == {FIRST}
     assert job.reported == [FIRST]

@@ -20,8 +20,8 @@ from testbed.simulation.pipeline import Move
 from testbed.simulation.scenario import JobPlan, Scenario
 from testbed.simulation.world import simulate
 from verifier.audits.auditor import Auditor
+from verifier.audits.background import replay_local_steps
 from verifier.audits.period_store import PeriodStore
-from verifier.audits.replays import replay_local_steps
 
 NUM_SEEDS = 100
 UNJUSTIFIED = "is PASSED without such a replay"

@@ -1,0 +1,86 @@
+"""Count the recorded steps that have entered the model, for each stage.
+
+The chain does not show which updates a merge has left out. So the count after each record is on the verifier's disk and
+in the round's message, and either can be lost.
+"""
+
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from sentinel_market.engine.steps.loss_check import HARMFUL_ROUNDS
+from sentinel_market.node.job.session import JobSession
+from sentinel_market.protocol.market import Job, RoundRecord
+from sentinel_market.protocol.messages import RoundMessage
+from sentinel_market.utils.blobs import JsonModel
+from sentinel_market.utils.errors import MalformedError
+from sentinel_market.utils.files import write_atomically
+
+MIN_MERGED_PERCENT: Final = 80
+"""A job is *untrained* if it has recorded all steps, and some stage of its model has a smaller share of them."""
+
+
+class ReplicaMerge(NamedTuple):
+    """What a merge has done with one paid replica.
+
+    Attributes:
+        stages: The stages that have got the replica's steps.
+        is_harmful: Whether the loss check has left the replica out.
+    """
+
+    steps: int
+    stages: Iterable[int]
+    is_harmful: bool
+
+
+class MergeCount(JsonModel):
+    """What the merges up to one record have given the model.
+
+    Attributes:
+        steps: The merged steps of each stage.
+        harmful_rounds: The rounds in a row in which the loss check has left out most steps. It stays at its limit.
+    """
+
+    steps: tuple[int, ...]
+    harmful_rounds: int = 0
+
+
+class MergeLog:
+    """The `MergeCount` after each record of one job."""
+
+    def __init__(self, session: JobSession) -> None:
+        self._session = session
+        self._folder = session.participant.directory / session.job_id / "merges"
+
+    def add(self, job: Job, record: RoundRecord, replicas: Iterable[ReplicaMerge]) -> MergeCount:
+        """Save and return the count after a record that follows the job's newest. Call this before it is published."""
+        before = self.read(job)
+        steps = list(before.steps)
+        num_paid = num_harmful = 0
+        for replica in replicas:
+            num_paid += replica.steps
+            num_harmful += replica.steps * replica.is_harmful
+            for stage in replica.stages:
+                steps[stage] += replica.steps
+        harmful_rounds = before.harmful_rounds
+        if num_paid and harmful_rounds < HARMFUL_ROUNDS:
+            harmful_rounds = harmful_rounds + 1 if 2 * num_harmful > num_paid else 0
+        count = MergeCount(steps=tuple(steps), harmful_rounds=harmful_rounds)
+        write_atomically(self._folder / record.digest(), count.to_bytes())
+        return count
+
+    def read(self, job: Job) -> MergeCount:
+        """Return the count after the job's newest record. If both copies are lost, no step is known to be merged."""
+        with suppress(FileNotFoundError, MalformedError):
+            return MergeCount.from_bytes((self._folder / job.newest_record).read_bytes())
+        for signed in self._session.feed.messages(RoundMessage):
+            is_own = signed.signer == self._session.participant.key.address
+            if is_own and signed.message.record.digest() == job.newest_record:
+                return MergeCount(steps=signed.message.merged_steps)
+        return MergeCount(steps=(0,) * job.terms.stages)
+
+    def is_untrained(self, job: Job) -> bool:
+        """Return whether the job has recorded all its steps, and too many of them are missing from its model."""
+        if job.recorded_steps < job.terms.steps:
+            return False
+        return 100 * min(self.read(job).steps) < MIN_MERGED_PERCENT * job.terms.steps
