@@ -261,6 +261,8 @@ def test_a_false_tensor_is_reported_at_once_and_its_account_cannot_return(start)
     job.train(lies=FALSE_TENSOR)
     assert job.reported == [FIRST]
     assert job.dropped == {FIRST}
+    assert job.paid_steps(SECOND) == STEPS
+    assert_honest_model(job)
 
     job.restart_verifier()
     returning = come_back(job)
@@ -305,13 +307,14 @@ def waiting_report(start, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(MemoryChain, "settle", Mock(side_effect=ChainUnavailableError("it is away")))
         job.train(lies=FALSE_TENSOR)
-    assert job.dropped == {FIRST}
-    assert not job.reported
     return job
 
 
 def test_a_report_waits_on_the_disk_until_the_proven_pay_is_settled(waiting_report):
     job = waiting_report
+    assert job.dropped == {FIRST}
+    assert not job.reported
+
     job.restart_verifier()
     job.settle()
 
