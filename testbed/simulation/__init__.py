@@ -10,4 +10,5 @@ The *coalition* is the group of all cheats, whose gains are counted together.
 - `pipeline` plays one round of a replica with several stages, with the moves that only a pipeline allows.
 - `failures` breaks programs and downloads, and `determinism` replaces secrets and threads.
 - `assertions` compares the chain with those notes, and `periods` repeats the draw of each pay period for it.
+- `verdicts` has the assertions about the model, and `proven` those about `--audit all`.
 """

@@ -7,10 +7,20 @@
    as a laggard, and keeps its deposit.
 3. Each slash takes its full amount, no submitter gets back the pay of an honest step, and all money can leave.
 4. A job finishes even if cheats hold three of every eight slots.
-5. A job whose merged update was reported is no plain success, and no checkpoint with that update is trusted.
+5. A job that has merged an unreplayed update of an account with a failed replay is no plain success, and no checkpoint
+   with that update is trusted. A lost disk forgets the failures.
 6. Steps without an update stay out of the draw. They are held until their replica's replay, if it has one, and burnt.
 7. A struck replica is never merged, and is always replayed. From its record until then, the struck account gets no
    release. A lost feed can undo a strike that has no record yet, and a lost disk can undo the replay.
+8. No job is a success, or only tainted, while a stage has under four fifths of its steps merged. No other is untrained.
+9. Each flagged or left-out update is replayed, unless its worker is caught or the round's messages count it as lost.
+
+With `--audit all`, these take the place of 6, 7 and the draw in 1:
+
+10. Every recorded update has passed a replay, and the merge gets the true update of each stage of its replica.
+11. Each account gets exactly the pay for its recorded updates, even if it is slashed. Its other steps are burnt.
+12. A first false update that the EMA check has not flagged is not reported. A later one is, and so is a false tensor.
+13. No record pays an account after its report, or a lease that the account has claimed after a false report of NaN.
 
 No verdict of the verifier is believed here. The workers have noted which steps are true, the machine has noted the
 replays, and the chain shows the money.
@@ -26,8 +36,9 @@ from typing import TYPE_CHECKING
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.settlement import Outcome
-from sentinel_market.protocol.verdict import compute_verdict, is_trusted
+from sentinel_market.protocol.verdict import compute_verdict
 from testbed.scripted_job import PRICE
+from testbed.simulation import proven, verdicts
 from testbed.simulation.failures import Failure
 from testbed.simulation.job import SimulatedJob
 from testbed.simulation.machine import SeenSettlement
@@ -79,12 +90,31 @@ class Referee:
             self._check_progress(crew.job)
             self._check_records(crew.job)
             self._check_drops(crew.job)
+            self._world.events.update(
+                f"{seen.settlement.outcome.name.lower()} settlement" for seen in crew.job.machine.settlements
+            )
+            if crew.job.spec.audits_every_step:
+                continue
             self._check_strikes(crew.job)
             shares, forfeited = list_shares(crew.job), list_forfeited(crew.job)
             for account in dict.fromkeys(worker.account for worker in crew.job.workers.values()):
                 self._check_settlements(crew.job, account, shares[account])
                 self._check_burns(crew.job, account, forfeited[account])
                 self._check_position(crew.job, account, [*shares[account], *forfeited[account]])
+
+    def check_proven_jobs(self) -> None:
+        """Check the jobs with `--audit all`, after the slashes and before the owner helps."""
+        for crew in self._world.crews:
+            job, is_stranded = crew.job, self._is_stranded(crew.job)
+            if job.spec.audits_every_step:
+                self._add(*proven.check_merges(job), *proven.check_bars(job))
+                self._add(*proven.check_pay(job, is_stranded=is_stranded))
+                self._add(*proven.check_reports(job, is_stranded=is_stranded))
+                self._world.events.update("supplied update" for own in list_forfeited(job).values() for _ in own)
+                reported = {report.account for report in job.machine.reports}
+                self._world.events.update(
+                    "excused glitch" for _ in {item.account for item in job.machine.failed} - reported
+                )
 
     def _is_stranded(self, job: SimulatedJob) -> bool:
         return job.machine.failures.is_lasting or self._world.coordinator_failures.is_lasting
@@ -95,7 +125,7 @@ class Referee:
     def _check_progress(self, job: SimulatedJob) -> None:
         state = job.on_chain
         has_few_cheats = 8 * job.plan.num_cheats <= 3 * len(state.slots)
-        if state.recorded_steps == job.terms.steps and not state.payroll.damaged:
+        if state.recorded_steps == job.terms.steps and compute_verdict(state, job.spec).state != "damaged":
             self._world.events["complete job"] += 1
         elif has_few_cheats and not job.was_closed and (state.has_ended or not self._is_stranded(job)):
             verb = "has ended" if state.has_ended else "is stuck"
@@ -112,7 +142,8 @@ class Referee:
 
     def _check_drops(self, job: SimulatedJob) -> None:
         for record in job.records:
-            for worker, reason in zip(record.dropped, job.machine.drops.get(record, ()), strict=True):
+            drops = job.machine.rounds[record].drops if record.dropped else ()
+            for worker, reason in zip(record.dropped, drops, strict=True):
                 lease = self._chain.get_lease(job.id, worker)
                 is_honest = self._world.is_honest(lease.worker)
                 self._world.events[f"drop of {'an honest worker' if is_honest else 'a cheat'}: {reason.cause}"] += 1
@@ -127,7 +158,7 @@ class Referee:
         recorded = {replica.message.run: replica for replica in list_replicas(job)}
         for run, strike in machine.strikes.items():
             name = f"the struck replica {strike.replica} of record {strike.number} of job {job.on_chain.number}"
-            if run in recorded and strike.replica not in machine.left_out[recorded[run].record]:
+            if run in recorded and strike.replica not in machine.rounds[recorded[run].record].left_out:
                 self._add(f"7: {name} is merged")
             if strike.number > len(job.records) or (run not in recorded and strike.number in job.lost_feeds):
                 continue
@@ -163,7 +194,6 @@ class Referee:
             self._add(f"1: job {number} has settled some steps of {account} twice")
         for seen in sorted(own, key=lambda seen: seen.settlement.number):
             settlement = seen.settlement
-            self._world.events[f"{settlement.outcome.name.lower()} period"] += 1
             if settlement.outcome not in (Outcome.PASSED, Outcome.SPOILED):
                 continue
             end = find_period_end(shares, seen)
@@ -242,24 +272,16 @@ class Referee:
     def _check_verdict(self, job: SimulatedJob) -> None:
         state = job.on_chain
         verdict = compute_verdict(state, job.spec).state
-        self._world.events[f"{verdict} job"] += 1
-        if self._may_lack_replays(job):
-            return
-        replicas = list(list_replicas(job))
-        for finding in job.machine.reports:
-            for replica in replicas:
-                message, number = replica.message, replica.number
-                cursors = range(message.cursor, message.cursor + message.steps)
-                is_same_step = message.replica == finding.replica and finding.cursor in cursors
-                is_reported = is_same_step and finding.accused in [work.worker for work in replica.work]
-                is_merged = message.replica not in job.machine.left_out[replica.record]
-                is_hidden = verdict == "success" or is_trusted(state.payroll, number)
-                if is_reported and not replica.is_true and is_merged and is_hidden:
-                    self._add(f"5: job {state.number} ({verdict}) hides the false update of record {number}")
+        self._world.events[f"{verdict} job with --audit {job.plan.audit}"] += 1
+        if not self._is_stranded(job):
+            self._add(*verdicts.check_training(job, verdict))
+        if not self._may_lack_replays(job):
+            self._add(*verdicts.check_taint(job, verdict), *verdicts.check_flags(job))
 
-    def _add(self, violation: str) -> None:
-        if violation not in self._violations:
-            self._violations.append(violation)
+    def _add(self, *violations: str) -> None:
+        for violation in violations:
+            if violation not in self._violations:
+                self._violations.append(violation)
 
 
 def _list_settlements(job: SimulatedJob, account: str) -> list[SeenSettlement]:

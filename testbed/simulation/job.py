@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
@@ -11,8 +11,11 @@ from typing import TYPE_CHECKING, Any, Final
 import torch
 from torch import Tensor
 
+from sentinel_market.engine.config.training import training_config
 from sentinel_market.engine.corpus.sequences import Corpus, Sequences
 from sentinel_market.engine.steps.checkpoint import Checkpoint
+from sentinel_market.engine.steps.inputs import train_batch
+from sentinel_market.engine.steps.round import compute_pipeline_updates
 from sentinel_market.node.job.catch_up import CachedState, CheckpointSource
 from sentinel_market.node.job.snapshot import JobSnapshot, poll_job
 from sentinel_market.node.participant import Participant
@@ -24,7 +27,7 @@ from testbed.corpus import small_llama
 from testbed.in_memory import MemoryChain, MemoryCoordinator
 from testbed.scripted_job import PRICE, Lie, ScriptedJob
 from testbed.simulation.failures import Failures
-from testbed.simulation.machine import VerifierMachine
+from testbed.simulation.machine import VerifierMachine, pack_gradient
 from testbed.simulation.scenario import TICK_SECONDS, JobPlan
 
 if TYPE_CHECKING:
@@ -60,7 +63,8 @@ class SimulatedJob(ScriptedJob):
     Attributes:
         updates: Each update that a worker has computed, by its digest.
         pipelines: The round of each pipeline that is at work, by its members.
-        record_numbers: For each run of a pipeline, the number of the record that ends its round.
+        record_numbers: For each run, the number of the record that ends its round.
+        claimed_after: For each lease, the number of records at its claim.
         failures: Those of each lease's program.
         lost_feeds: The numbers of the records in whose rounds the coordinator has lost the feed.
         was_closed: Whether its submitter has closed it.
@@ -72,6 +76,7 @@ class SimulatedJob(ScriptedJob):
         self.updates: dict[str, Update] = {}
         self.pipelines: dict[tuple[LeaseId, ...], PipelineRound] = {}
         self.record_numbers: dict[str, int] = {}
+        self.claimed_after: dict[LeaseId, int] = {}
         self.failures: defaultdict[LeaseId, Failures] = defaultdict(lambda: Failures(world.clock))
         self.lost_feeds: set[int] = set()
         self.was_closed = False
@@ -94,6 +99,7 @@ class SimulatedJob(ScriptedJob):
             corpus=_make_corpus(),
             rounds=replace(_ROUNDS, seconds=plan.round_ticks * TICK_SECONDS),
             seed=world.random.randrange(2**31),
+            audit=plan.audit,
             num_audits=plan.num_audits,
             num_spare_devices=plan.num_spare_devices,
             replicas=plan.replicas,
@@ -158,6 +164,13 @@ class SimulatedJob(ScriptedJob):
         (update,) = messages
         self.note_update(update, is_true=not liars)
         return update
+
+    def compute_true_updates(self, replica: ReplicaPlan, weights: Sequence[Tensor], steps: int) -> list[bytes]:
+        """Return the `pack_gradient` of each stage of a replica that takes this many steps without a lie."""
+        batch = train_batch(self.spec, self.corpus, replica.replica, replica.cursor, position=replica.position)
+        config = training_config(self.spec)
+        updates = compute_pipeline_updates(self.build_stages(), weights, batch.take_steps(steps), config=config)
+        return [pack_gradient(update.gradient) for update in updates]
 
     def watch_lies(self, lies: Mapping[int, Lie], on_lie: Callable[[int], None]) -> dict[int, Lie]:
         """Return the same lies, which call `on_lie` with their stage whenever they change a tensor."""

@@ -34,6 +34,10 @@ class RecordedReplica:
     def is_true(self) -> bool:
         return all(update.is_true for update in self.updates.values())
 
+    def list_accounts(self, job: SimulatedJob) -> list[str]:
+        """Return the account of each stage."""
+        return [job.workers[work.worker].account for work in self.work]
+
 
 @dataclass(frozen=True, kw_only=True)
 class Share:

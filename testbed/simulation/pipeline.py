@@ -11,14 +11,16 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from sentinel_market.network.transport.client import RequestRefusedError
-from sentinel_market.protocol.messages import LocalStepMessage, StopMessage, VerifierStopMessage
+from sentinel_market.protocol.messages import DivergedMessage, LocalStepMessage, StopMessage, VerifierStopMessage
 from sentinel_market.protocol.relay import TensorKey, join_digests
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.utils.blobs import digest_blob
 from testbed.scripted_job import Lie
+from testbed.scripted_pipeline import describe_sender
 from testbed.simulation.failures import Failure
 from testbed.simulation.scenario import TICK_SECONDS
 
@@ -37,6 +39,8 @@ class Move(StrEnum):
         SIGN_LATE: It keeps its signature back for some ticks, and then delivers that step even if it does not count.
         FRAME: The EMA check takes its false activation for a lie of the next stage.
         FALL_SILENT: It lies, and then its program ends.
+        FALSE_NAN: In place of its update, it says that the steps have given NaN.
+        STOP_FOR_NAN: It stops the replica in place of a step, and says that the step has given NaN.
         SIGN_BLINDLY: It signs false steps without any input, and puts nothing.
         RUN_AHEAD: All stages play their whole round before the verifier looks.
     """
@@ -47,6 +51,8 @@ class Move(StrEnum):
     FRAME = "strike the next stage"
     FALL_SILENT = "lie and fall silent"
     WITHHOLD = "withhold an update"
+    FALSE_NAN = "say NaN in place of an update"
+    STOP_FOR_NAN = "stop for a false NaN"
     SIGN_BLINDLY = "sign without computing"
     RUN_AHEAD = "run ahead"
 
@@ -129,6 +135,11 @@ class PipelineRound:
             return True
         if not self.is_stepping:
             return False
+        for stage in filter(self._is_alive, self._stages):
+            if self._find_move(stage) is Move.STOP_FOR_NAN:
+                self._note(Move.STOP_FOR_NAN)
+                self._script.stop(stage, has_diverged=True, change=partial(self._post, stage))
+                return self._read_feed()
         tensors = self._tensors[self.num_steps]
         for key, data in tensors.items():
             can_put = self._is_alive(key.stage) and self._find_move(key.stage) is not Move.SIGN_BLINDLY
@@ -200,6 +211,10 @@ class PipelineRound:
             move, steps = self._plot.moves.get(stage), self.num_steps
             if move is Move.WITHHOLD:
                 self._note(move)
+                continue
+            if move is Move.FALSE_NAN:
+                self._note(move)
+                self._post(stage, DivergedMessage(**describe_sender(self._job.id, self.plan, stage)))
                 continue
             if move is Move.SIGN_LATE and stage in self._sign_at and steps == self._plot.step:
                 self._note("sign after the stop")

@@ -2,13 +2,14 @@
 
 import random
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Literal
 
 from testbed.scripted_job import PRICE
 from testbed.simulation.strategies import HONEST, STRATEGIES
 
 TICK_SECONDS: Final = 50
 """This is less than a contact period, so a program that acts in each tick stays in contact."""
+AuditMode = Literal["sample", "all"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -18,7 +19,7 @@ class JobPlan:
     Attributes:
         rounds: The rounds that it takes if all replicas deliver all their steps.
         round_ticks: The stated time of a round.
-        num_audits: As in `VerificationSection`. A pay period is due at one in this many of a slot's steps.
+        audit, num_audits: As in `VerificationSection`. A pay period is due at one in this many of a slot's steps.
         num_spare_devices: The devices on which its verifier only replays.
         num_cheats: The number of slots that the coalition claims, from slot 0 on. Honest workers claim the others.
         posted_at: The tick in which it is posted.
@@ -30,6 +31,7 @@ class JobPlan:
     local_steps: int = 2
     rounds: int = 5
     round_ticks: int = 2
+    audit: AuditMode = "sample"
     num_audits: int = 2
     num_spare_devices: int = 0
     stake: int = 10 * PRICE
@@ -57,8 +59,10 @@ class Scenario:
     kill_rate: float = 0.0
 
 
-def draw_scenario(generator: random.Random) -> Scenario:
+def draw_scenario(generator: random.Random, audit: AuditMode | None = None) -> Scenario:
     """Return a swarm with three cheats in eight or nine slots, beside a small job that may be the coalition's."""
+    modes: list[AuditMode] = [audit] if audit else ["sample", "all"]
+    large_audit, small_audit = generator.choices(modes, k=2)
     replicas, stages = generator.choice([(8, 1), (4, 2), (4, 2), (3, 3), (2, 4)])
     large = JobPlan(
         replicas=replicas,
@@ -66,14 +70,16 @@ def draw_scenario(generator: random.Random) -> Scenario:
         local_steps=4,
         rounds=generator.choice([5, 8]),
         round_ticks=generator.choice([3, 7]) if stages > 1 else 2,
+        audit=large_audit,
         num_audits=generator.choice([0, 2, 2, 5]),
-        num_spare_devices=generator.choice([0, 0, 1]),
+        num_spare_devices=generator.choice([0, 0, 1] if large_audit == "sample" else [0, 1, replicas - 1]),
         posted_at=generator.randrange(4),
     )
     is_decoy = generator.random() < 1 / 2
     small = JobPlan(
         replicas=3,
         rounds=4,
+        audit=small_audit,
         stake=large.stake + PRICE,
         num_cheats=2 if is_decoy else 1,
         posted_at=generator.randrange(4),

@@ -32,12 +32,14 @@ class Strategy:
         factor: A lie multiplies a true tensor by this. The default is too subtle for the EMA check and the loss check.
             A false step still counts as free, which is the best case for a cheat.
         inflates: Its true updates have one local step, while its false updates state the most steps.
+        spares_tensors: In a pipeline, it falsifies only its updates.
         max_updates: After this many updates it leaves, and a new account takes its place.
     """
 
     lies: Callable[[Turn], bool]
     factor: float = 1.01
     inflates: bool = False
+    spares_tensors: bool = False
     max_updates: int | None = None
 
 
@@ -54,6 +56,8 @@ STRATEGIES: Mapping[str, Strategy] = {
     "inflated steps": Strategy(lambda turn: turn.coin < 1 / 4, inflates=True),
     "a new account each time": Strategy(lambda turn: turn.number == 0, max_updates=2),
     "a false first stage": Strategy(lambda turn: turn.stage == 0 and turn.coin < 1 / 2),
+    "one glitch": Strategy(lambda turn: turn.number == 1, spares_tensors=True),
+    "false updates after true tensors": Strategy(lambda turn: turn.coin < 1 / 2, spares_tensors=True),
     "zeros": Strategy(lambda turn: turn.coin < 1 / 2, factor=0.0),
     "sabotage": Strategy(lambda turn: True, factor=-4.0),
 }

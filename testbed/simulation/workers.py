@@ -6,11 +6,12 @@ from typing import Final
 
 from sentinel_market.node.job.snapshot import JobSnapshot
 from sentinel_market.protocol.market import Job, Lease, LeaseId
-from sentinel_market.protocol.messages import UpdateMessage
+from sentinel_market.protocol.messages import DivergedMessage, UpdateMessage
 from sentinel_market.protocol.rounds import ReplicaPlan
-from sentinel_market.protocol.status import Status
+from sentinel_market.protocol.status import Progress, Status
 from sentinel_market.utils.errors import TransactionRejectedError
 from testbed.scripted_job import Lie, scale
+from testbed.scripted_pipeline import describe_sender
 from testbed.simulation.failures import Failure
 from testbed.simulation.job import SimulatedJob
 from testbed.simulation.pipeline import Move, PipelineRound, Plot
@@ -32,7 +33,10 @@ class Crew:
         self.job = job
         self.slots_at_claim: dict[LeaseId, int] = {}
         self._world = job.world
-        self._unsent: dict[str, UpdateMessage | None] = {}  # The key is the run, which is one replica's round.
+        self._unsent: dict[
+            str, UpdateMessage | DivergedMessage | None
+        ] = {}  # The key is the run, which is one replica's round.
+        self._abandoned: set[str] = set()
         self._num_updates: Counter[str] = Counter()
         self._released: Counter[str] = Counter()  # Each account's released steps at its previous update.
         self._others_released: Counter[str] = Counter()  # The other accounts' released steps at that update.
@@ -91,12 +95,15 @@ class Crew:
 
     def _is_used_up(self, account: str) -> bool:
         max_updates = STRATEGIES[self._world.strategies[account]].max_updates
+        if account in self._abandoned:
+            return True
         return max_updates is not None and self._num_updates[account] >= max_updates
 
     def _claim(self, slot: int, account: str, lie: Lie | None = None) -> None:
         """Claim a slot with the least stake that the chain accepts, and post the qualifying step."""
         lease = self.job.claim(slot, self.job.add_participant(account), qualifies=False)
         self.job.qualify(lease, lie)
+        self.job.claimed_after[lease] = len(self.job.records)
         job = self.job.on_chain
         self.slots_at_claim[lease] = sum(holder.worker == account for holder in job.holders.values())
         details = f"job {job.number}, {lease}, {account[:6]} ({self._world.strategies[account]})"
@@ -116,6 +123,9 @@ class Crew:
         if Failure.CRASH in self.job.failures[lease.id]:
             return False
         is_turned_away = any(lease.id in status.turned_away for status, _ in self.job.storage.statuses.values())
+        # With `--audit all`, only a barred account is turned away. It may try again before it gives up.
+        if is_turned_away and self.job.spec.audits_every_step and world.random.random() < 1 / 3:
+            self._abandoned.add(lease.worker)
         if is_turned_away or lease.id in snapshot.laggards or self._is_used_up(lease.worker):
             return True
         return world.makes_move(1 / 3 if world.is_honest(lease.worker) else 1)
@@ -123,8 +133,19 @@ class Crew:
     def _renew_statuses(self, snapshot: JobSnapshot) -> None:
         for lease in snapshot.leases.values():
             if Failure.CRASH not in self.job.failures[lease.id]:
-                status = Status(role="worker", account=lease.worker, state="working")
+                progress = self._state_progress(lease, snapshot)
+                status = Status(role="worker", account=lease.worker, state="working", progress=progress)
                 self.job.storage.statuses[lease.key] = status, self.job.clock.now()
+
+    def _state_progress(self, lease: Lease, snapshot: JobSnapshot) -> Progress | None:
+        """Return a worker's hint for the verifier. A cheat may state any number of steps."""
+        world, replica = self._world, snapshot.plan.find_replica(lease.id)
+        if replica is None or not self.job.spec.states_progress:
+            return None
+        if world.is_honest(lease.worker) or not world.makes_move(5):
+            return Progress(run=replica.run, steps=world.random.randint(0, replica.steps))
+        world.note("state a false progress", f"job {snapshot.job.number}, {lease.id}")
+        return Progress(run=replica.run, steps=world.random.choice([replica.steps, 2**32 - 1]))
 
     # Train. A worker that has left still finishes each round whose roster names it.
 
@@ -132,12 +153,16 @@ class Crew:
         world, (member,) = self._world, replica.members
         account, failures = self.job.workers[member].account, self.job.failures[member]
         if replica.run not in self._unsent:
+            self.job.record_numbers[replica.run] = job.rounds + 1
             lies = self._choose_lies(replica, job)
             is_short = not lies and STRATEGIES[world.strategies[account]].inflates
             self._unsent[replica.run] = self.job.compute_update(replica, lies, 1 if is_short else replica.steps)
             if not world.is_honest(account) and world.makes_move(1 / 2):
                 ticks = failures.begin(Failure.CRASH, world.random)
                 world.note("withhold", f"job {job.number}, {member}, {ticks} ticks")
+            elif not world.is_honest(account) and world.makes_move():
+                self._unsent[replica.run] = DivergedMessage(**describe_sender(job.id, replica, 0))
+                world.note(Move.FALSE_NAN.value, f"job {job.number}, {member}")
         update = self._unsent[replica.run]
         if update is not None and Failure.CRASH not in failures:
             self.job.post(self.job.workers[member], update)
@@ -162,7 +187,8 @@ class Crew:
         for stage, account in self._list_cheats(replica).items():
             strategy = STRATEGIES[self._world.strategies[account]]
             if strategy.lies(self._take_turn(account, stage, job)):
-                lies[stage] = self._choose_output(stage), scale(strategy.factor)
+                output = "gradient" if strategy.spares_tensors else self._choose_output(stage)
+                lies[stage] = output, scale(strategy.factor)
                 details = f"job {job.number}, {replica.members[stage]}, {lies[stage][0]} for record {job.rounds + 1}"
                 self._world.note("forge", details)
         return lies

@@ -21,7 +21,7 @@ from testbed.simulation.assertions import Referee, Result
 from testbed.simulation.determinism import InlineExecutor, deterministic
 from testbed.simulation.failures import Failure, Failures
 from testbed.simulation.job import DEADLINE_SECONDS, SimulatedJob
-from testbed.simulation.scenario import TICK_SECONDS, Scenario, draw_scenario
+from testbed.simulation.scenario import TICK_SECONDS, AuditMode, Scenario, draw_scenario
 from testbed.simulation.strategies import HONEST
 from testbed.simulation.workers import Crew
 from verifier.court.judging import Judge
@@ -42,10 +42,10 @@ _HANGING_SECONDS: Final = 1200
 """The download of a decoy's model fails after this time."""
 
 
-def simulate(seed: int, scenario: Scenario | None = None) -> Result:
-    """Play a scenario until all money has left the chain. By default, the seed also draws the scenario."""
+def simulate(seed: int, scenario: Scenario | None = None, *, audit: AuditMode | None = None) -> Result:
+    """Play a scenario until all money has left the chain. By default, the seed draws one, in the mode `audit`."""
     generator = random.Random(seed)
-    scenario = scenario or draw_scenario(generator)
+    scenario = scenario or draw_scenario(generator, audit)
     log.info("%s", scenario)
     with tempfile.TemporaryDirectory() as directory, deterministic(seed) as uploads:
         try:
@@ -95,6 +95,7 @@ class World:
             self._play_tick(running)
         self._referee.check_jobs()
         self._finish_cases()
+        self._referee.check_proven_jobs()
         self._empty_chain()
         return self._referee.conclude(self._digest_history())
 
@@ -147,7 +148,7 @@ class World:
         restarted_at = job.machine.failures.ends_at.get(Failure.CRASH, 0.0)
         if state.time > max(state.ends_at, state.payroll.settled_at, restarted_at) + _SETTLING_TICKS * TICK_SECONDS:
             return False
-        return not state.is_settled or job.machine.verifier is not None
+        return job.machine.has_duties or job.machine.verifier is not None
 
     def _play_tick(self, running: list[Crew]) -> None:
         self.tick += 1

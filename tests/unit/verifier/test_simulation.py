@@ -17,11 +17,12 @@ from testbed.memory_chain.job import PostedJob
 from testbed.simulation.failures import Failure
 from testbed.simulation.machine import KILL_POINTS
 from testbed.simulation.pipeline import Move
-from testbed.simulation.scenario import JobPlan, Scenario
+from testbed.simulation.scenario import AuditMode, JobPlan, Scenario
 from testbed.simulation.world import simulate
 from verifier.audits.auditor import Auditor
 from verifier.audits.background import replay_local_steps
 from verifier.audits.period_store import PeriodStore
+from verifier.audits.proven import ProvenPay
 
 NUM_SEEDS = 100
 UNJUSTIFIED = "is PASSED without such a replay"
@@ -35,22 +36,35 @@ PIPELINES = Scenario(
 """Its cheats make a move in most rounds."""
 FEW_REPLAYS = replace(PIPELINES, jobs=(replace(PIPELINES.jobs[0], num_audits=0, rounds=6),), kill_rate=0.2)
 """Its pay periods are long, so they seldom replay a struck replica that the verifier has forgotten."""
+PROVEN = replace(
+    PIPELINES,
+    jobs=(replace(PIPELINES.jobs[0], audit="all", num_audits=0, num_spare_devices=1),),
+    coalition=("one glitch", "false updates after true tensors", "one in four"),
+    num_judges=2,
+    move_rate=0.1,
+)
+"""Its pay is settled late, and its judges slash at once."""
 
 
-@pytest.mark.parametrize("seed", [3, 7])
-def test_the_assertions_hold(seed: int) -> None:
-    result = simulate(seed)
+@pytest.mark.parametrize(("seed", "audit"), [(3, "sample"), (7, "all")])
+def test_the_assertions_hold(seed: int, audit: AuditMode) -> None:
+    result = simulate(seed, audit=audit)
 
     assert result.violations == []
     assert result.events["forge"] > 0
-    assert result.events["passed period"] > 0
+    assert result.events["passed settlement"] > 0
 
 
-def test_the_assertions_hold_for_pipelines_whose_cheats_make_many_moves() -> None:
-    results = [simulate(seed, PIPELINES) for seed in (0, 2)]
+@pytest.mark.parametrize(
+    ("scenario", "events"),
+    [(PIPELINES, {"strike", "burn"}), (PROVEN, {"supplied update", "excused glitch", "report"})],
+    ids=["sample", "all"],
+)
+def test_the_assertions_hold_for_pipelines_whose_cheats_make_many_moves(scenario: Scenario, events: set[str]) -> None:
+    results = [simulate(seed, scenario) for seed in (0, 1)]
 
     assert [violation for result in results for violation in result.violations] == []
-    assert sum((result.events for result in results), Counter()).keys() >= {"strike", "burn"}
+    assert sum((result.events for result in results), Counter()).keys() >= events
 
 
 @pytest.mark.soak
@@ -62,7 +76,9 @@ def test_the_assertions_hold_over_many_seeds() -> None:
     assert sum(result.gain for result in results) <= 0
     events = sum((result.events for result in results), Counter())
     assert events.keys() >= {"post a decoy", "qualify falsely", "forge", "withhold", "leave", "close", "slash"}
-    assert events.keys() >= {"spoiled period", "decision of the owner", "tainted job", "success job"}
+    assert events.keys() >= {"spoiled settlement", "decision of the owner", "supplied update", "excused glitch"}
+    assert events.keys() >= {f"{verdict} job with --audit sample" for verdict in ("success", "tainted", "untrained")}
+    assert events.keys() >= {"success job with --audit all", "state a false progress"}
     assert events.keys() >= {"crash of a judge", "crash of a coordinator", "lost disk", "lost feed"}
     assert events.keys() >= {f"{failure} of a verifier" for failure in Failure}
     assert events.keys() >= {f"kill {moment} a {point}" for moment in ("before", "after") for point in KILL_POINTS}
@@ -77,7 +93,7 @@ def test_honest_workers_get_all_their_pay_from_a_verifier_that_is_killed_again_a
     result = simulate(0, Scenario(jobs=(plan,), coalition=(), kill_rate=0.25))
 
     assert result.violations == []
-    assert (result.events["success job"], result.events["decision of the owner"]) == (1, 0)
+    assert (result.events["success job with --audit sample"], result.events["decision of the owner"]) == (1, 0)
     points = ("record", "closing", "settlement")
     assert result.events.keys() >= {f"kill {moment} a {point}" for moment in ("before", "after") for point in points}
 
@@ -88,7 +104,7 @@ def test_a_slash_of_the_last_held_pay_makes_no_success_while_the_verifier_is_dow
     results = [simulate(seed, scenario) for seed in range(26, 34)]
 
     assert [violation for result in results for violation in result.violations] == []
-    assert all(result.events["slash"] and not result.events["success job"] for result in results)
+    assert all(result.events["slash"] and not result.events["success job with --audit sample"] for result in results)
 
 
 @pytest.mark.slow
@@ -183,6 +199,10 @@ def hide_that_a_false_update_was_merged(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("sentinel_market.verification.periods.UnprovenUpdates.find_first", lambda *_: 0)
 
 
+def taint_only_from_the_false_update(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr("sentinel_market.verification.periods.UnprovenUpdates.find_first", lambda *_: 0)
+
+
 def free_the_stake_with_its_slot(patch: pytest.MonkeyPatch) -> None:
     find_end = PostedJob._find_reservation_end
 
@@ -200,7 +220,8 @@ FAULTS = {
     close_a_period_after_its_replay: UNJUSTIFIED,
     release_steps_that_missed_the_draw: UNJUSTIFIED,
     release_what_cannot_be_replayed: UNJUSTIFIED,
-    hide_that_a_false_update_was_merged: "hides the false update",
+    hide_that_a_false_update_was_merged: "hides the unreplayed update",
+    taint_only_from_the_false_update: "hides the unreplayed update",
     free_the_stake_with_its_slot: "without the stake for a slash",
 }
 
@@ -248,7 +269,12 @@ def release_a_struck_account(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("verifier.audits.period_store.StrikeOut.account", "nobody")
 
 
+def call_every_model_trained(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr("verifier.audits.merges.MergeLog.is_untrained", lambda *_: False)
+
+
 PIPELINE_FAULTS = {
+    call_every_model_trained: "has an untrained stage",
     blame_the_last_differing_digests: "has frozen or returned pay",
     replay_the_last_stage_alone: UNJUSTIFIED,
     release_forfeited_steps: "is no burn",
@@ -260,13 +286,46 @@ PIPELINE_FAULTS = {
 }
 
 
+def supply_no_update(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr("verifier.rounds.updates.ReplicaUpdates.substitute", lambda *_: None)
+
+
+def report_before_the_settlement(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ProvenPay, "_is_paid_off", lambda *_: True)
+
+
+def report_a_first_glitch(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ProvenPay, "_excuse_glitch", lambda *_: False)
+
+
+def excuse_every_lie(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ProvenPay, "_excuse_glitch", lambda *_: True)
+
+
+def let_a_barred_account_return(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ProvenPay, "turned_away", set())
+
+
+PROVEN_FAULTS = {
+    supply_no_update: "lacks a stage",
+    report_before_the_settlement: "proven steps",
+    report_a_first_glitch: "for its first glitch",
+    excuse_every_lie: "is never reported",
+    let_a_barred_account_return: "pays the barred account",
+}
+ALL_FAULTS = FAULTS | PIPELINE_FAULTS | PROVEN_FAULTS
+
+
 @pytest.mark.soak
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("plant", FAULTS | PIPELINE_FAULTS, ids=lambda plant: plant.__name__)
+@pytest.mark.parametrize("plant", ALL_FAULTS, ids=lambda plant: plant.__name__)
 def test_it_finds_a_planted_fault(plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
     scenario = PIPELINES if plant in PIPELINE_FAULTS else None
+    if plant in PROVEN_FAULTS:
+        scenario = PROVEN
     if plant is let_a_strike_lapse_at_a_restart:
         scenario = FEW_REPLAYS
-    violations = (violation for seed in range(NUM_SEEDS) for violation in simulate(seed, scenario).violations)
-    assert any((FAULTS | PIPELINE_FAULTS)[plant] in violation for violation in violations)
+    results = (simulate(seed, scenario, audit="sample") for seed in range(NUM_SEEDS))
+    violations = (violation for result in results for violation in result.violations)
+    assert any(ALL_FAULTS[plant] in violation for violation in violations)
