@@ -2,7 +2,7 @@
 
 Each of the verifier's devices follows one replica. It computes the steps that the replica is known to take, and pauses
 until there are more. Once the replica has delivered, the device computes the rest, and compares. Further replicas wait
-for a device.
+for a device. One that has delivered waits no longer than a replay takes, and then displaces a replica that has not.
 """
 
 import threading
@@ -11,6 +11,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
 
+from sentinel_market.protocol.pay_waits import replay_seconds
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.verification.strikes import Learner, StrikeCheck
 from verifier.audits.background import BackgroundReplay
@@ -27,6 +28,7 @@ class ReplayRequest:
         read_replica: Returns the replica's weights and rows, and what its workers have signed so far.
         num_steps: The steps to compute ahead. If the workers sign fewer, the replay begins again.
         is_final: Whether the workers have signed all that counts.
+        waits_since: The clock's time from which the final request has waited for a device, or None.
         result: The finished replay. Its only possible error is the MalformedError of `Replayer.audit`.
         learner: Has learned the true tensors of the finished replay of a pipeline.
     """
@@ -34,6 +36,7 @@ class ReplayRequest:
     read_replica: Callable[[], SignedReplica]
     num_steps: int = 0
     is_final: bool = False
+    waits_since: float | None = None
     result: Future[AuditResult | None] | None = None
     learner: Learner | None = None
 
@@ -84,10 +87,25 @@ class Follower:
         for assignment in self._assignments.values():
             if assignment.task is None:
                 self._continue(assignment)
+        self._make_room([request for request in waiting[len(free_devices) :] if request.is_final])
 
     def close(self) -> None:
         """Give up the running replays, after their current steps."""
         for assignment in self._assignments.values():
+            assignment.replay.cancelled.set()
+
+    def _make_room(self, delivered: Sequence[ReplayRequest]) -> None:
+        """Free a device for each delivered replica that has waited too long. A followed one may never deliver."""
+        session = self._context.session
+        now = session.participant.clock.now()
+        num_overdue = 0
+        for request in delivered:
+            if request.waits_since is None:
+                request.waits_since = now
+            num_overdue += now >= request.waits_since + replay_seconds(session.spec)
+        following = [assignment for assignment in self._assignments.values() if not assignment.request.is_final]
+        following.sort(key=lambda assignment: (not assignment.replay.cancelled.is_set(), assignment.request.num_steps))
+        for assignment in following[:num_overdue]:
             assignment.replay.cancelled.set()
 
     def _collect(self, device: ReplayDevice, assignment: _Assignment) -> None:

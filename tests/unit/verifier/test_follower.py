@@ -1,6 +1,7 @@
 """With `--audit all`, the verifier computes each replica's steps while its workers do."""
 
 from collections import Counter
+from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
@@ -119,6 +120,19 @@ def test_a_worker_that_states_progress_and_never_delivers_does_not_keep_the_only
 
 
 @toy
+def test_a_false_progress_holds_up_the_replays_of_the_others_for_the_time_of_one_replay(start_job):
+    job = start_job(audit="all", replicas=4, rounds=replace(ROUNDS, audit_seconds=5))
+    job.worker_progress[FIRST] = Progress(run=job.snapshot.plan.find_replica(FIRST).run, steps=1)
+    job.settle()
+    job.train_round(skip=[FIRST])
+    job.wait(4)
+    assert not any(map(job.list_proven, job.workers))
+
+    job.wait(2)
+    assert [job.list_proven(lease) for lease in job.workers] == [[], [0], [0], [0]]
+    assert not job.records[-1].work
+
+
 def test_a_record_waits_for_its_replay_and_no_workers_clock_runs_meanwhile(start_job):
     job = start_job(audit="all")
     hold_replays(job)
