@@ -10,8 +10,8 @@
 5. A job that has merged an unreplayed update of an account with a failed replay is no plain success, and no checkpoint
    with that update is trusted. A lost disk forgets the failures.
 6. Steps without an update stay out of the draw. They are held until their replica's replay, if it has one, and burnt.
-7. A struck replica is never merged, and is always replayed. From its record until then, the struck account gets no
-   release. A lost feed can undo a strike that has no record yet, and a lost disk can undo the replay.
+7. A struck replica is always replayed, and is merged only if it has passed first. From its record until its replay, the
+   struck account gets no release. A lost feed can undo a strike without a record, and a lost disk can undo the replay.
 8. No job is a success, or only tainted, while a stage has under four fifths of its steps merged. No other is untrained.
 9. Each flagged or left-out update is replayed, unless its worker is caught or the round's messages count it as lost.
 
@@ -157,6 +157,8 @@ class Referee:
         machine = job.machine
         recorded = {replica.message.run: replica for replica in list_replicas(job)}
         for run, strike in machine.strikes.items():
+            if run in machine.confirmed_early:
+                continue
             name = f"the struck replica {strike.replica} of record {strike.number} of job {job.on_chain.number}"
             if run in recorded and strike.replica not in machine.rounds[recorded[run].record].left_out:
                 self._add(f"7: {name} is merged")

@@ -127,6 +127,7 @@ class VerifierMachine:
         passed: For each update that has passed a replay after its record, the job's records when that replay began.
         replayed: The runs whose replays have ended. A run is one round of a replica.
         confirmed: Those of them whose replays have passed.
+        confirmed_early: Those that have passed before their record, as after a report of NaN.
         failed: The false outputs that its replays have found.
         flagged: For each account, the runs in which the EMA check has flagged its whole update.
         true_merges: With `--audit all`, whether the merge has got the true update of each stage, by run.
@@ -146,6 +147,7 @@ class VerifierMachine:
         self.passed: dict[str, int] = {}
         self.replayed: set[str] = set()
         self.confirmed: set[str] = set()
+        self.confirmed_early: set[str] = set()
         self.failed: list[FailedReplay] = []
         self.flagged: defaultdict[str, set[str]] = defaultdict(set)
         self.true_merges: dict[str, bool] = {}
@@ -271,6 +273,8 @@ class VerifierMachine:
         self.replayed.add(run)
         if not result.failures:
             self.confirmed.add(run)
+            if job.record_numbers[run] > len(job.records):
+                self.confirmed_early.add(run)
             self.passed |= {update.digest: self._replay_began_at for update in replica.updates.values()}
         for failed in result.failures:
             message = failed.claim.signed.message
