@@ -183,8 +183,8 @@ def evaluate(model: str | Path, data: Data = "", **options: Any) -> Evaluation:
     Args:
         model: The name of a model on the Hugging Face Hub, a model's folder, or a result.
         data: One source, as in `tune`. If it has several splits, its validation split is read, or else its test split.
-        **options: Any of `tokens`, `seq_len`, `map`, `prompt`, `completion`, `metrics`, `metric_examples`, `seed`,
-            `max_tokens`, `chat_template` and `device`. `sentinel evaluate --help` describes them.
+        **options: Any of `tokens`, `seq_len`, `map`, `prompt`, `completion`, `encoding`, `metrics`, `metric_examples`,
+            `seed`, `max_tokens`, `chat_template` and `device`. `sentinel evaluate --help` describes them.
 
     Returns:
         The measurements, with the number of rows that each covers. Progress is printed to the standard error.

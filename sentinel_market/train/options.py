@@ -1,5 +1,6 @@
 """The options of a training run, as a user gives them in Python, as flags, or in a TOML file."""
 
+import codecs
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -33,7 +34,7 @@ LENGTH_OPTIONS: Final = ("steps", "epochs", "tokens")
 # The options that are not compared when a run resumes. See `TrainOptions.result_values`.
 _NOT_IN_RESULT: Final = (
     # The digest of the tokenized data already covers these options.
-    *("data_weights", "validation", "map", "prompt", "completion", "chat_template"),
+    *("data_weights", "validation", "map", "prompt", "completion", "encoding", "chat_template"),
     # These options concern only the machine or the metrics.
     *("microbatch_size", "compute_class", "compile", "device", "metrics", "metric_examples"),
     # Keeping checkpoints changes no step.
@@ -47,6 +48,7 @@ EVALUATE_OPTIONS: Final = {
     "map": "Column mapping, such as prompt=question,completion=answer. Default: as in a result's run, or detected.",
     "prompt": "Template that builds the prompt from any columns. Default: as in a result's run.",
     "completion": "Template that builds the completion from any columns. Default: as in a result's run.",
+    "encoding": "Encoding of the data's files, such as cp1252. Default: UTF-8, or as in a result's run for its data.",
     "metrics": "Task metric to measure instead of the loss, on greedy answers: exact, contains, number or json.",
     "metric_examples": "Score a random sample of this many rows. Default: all rows.",
     "seed": "Seed for the sample of --metric-examples.",
@@ -75,6 +77,15 @@ def _check_metrics(metrics: Sequence[str]) -> Sequence[str]:
             parse_metric(metric)
     problems.raise_if_any()
     return metrics
+
+
+def _normalize_encoding(name: str) -> str:
+    """Return the standard name of a text encoding, or "" for the default."""
+    try:
+        b"a".decode(name or "utf-8", "ignore")  # Unlike `lookup`, this refuses codecs such as base64.
+    except LookupError, ValueError:
+        raise ConfigError(f"--encoding {name!r:.80} is unknown; name one such as cp1252, gbk or utf-16-le") from None
+    return name and codecs.lookup(name).name
 
 
 _MaxTokens = Annotated[int, Field(ge=1, le=8192)]
@@ -159,6 +170,13 @@ class TrainOptions(spec.Hyperparameters):
         group=DATA,
         inherit="fixed",
         metavar="TEMPLATE",
+    )
+    encoding: Annotated[str, AfterValidator(_normalize_encoding)] = option(
+        "",
+        "Encoding of the data's files, such as cp1252 for Excel's CSV on Windows. Default: UTF-8.",
+        group=DATA,
+        inherit="fixed",
+        metavar="NAME",
     )
     validation: Any = option(
         "",

@@ -372,4 +372,7 @@ def _read_toml(path: Path) -> dict[str, Any]:
     except UnicodeDecodeError as error:
         raise ConfigError(f"{path} is not UTF-8 text at byte {error.start}; save it as UTF-8") from None
     except (ValueError, RecursionError) as error:
-        raise ConfigError(escape_controls(f"{path} is not TOML ({error!s:.200}); write lines like steps = 9")) from None
+        problem = f"{error!s:.200}"
+        if isinstance(error, tomllib.TOMLDecodeError):  # The cause may be invisible, as a no-break space is.
+            problem += f", before {error.doc[error.pos :]!r:.30}"
+        raise ConfigError(escape_controls(f"{path} is not TOML ({problem}); write lines like steps = 9")) from None

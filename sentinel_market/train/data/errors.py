@@ -29,7 +29,3 @@ class RefuseDataError(Exception):
 
 class NoDataError(ConfigError):
     """A file holds nothing to train on. Such a file is skipped if there are others. A damaged file is never skipped."""
-
-
-class ColumnsError(NoDataError):
-    """A table's columns match no known dataset format. The message proposes a `--map`."""

@@ -13,7 +13,8 @@ from sentinel_market.engine.config.spec import MAX_SHARDS, SHARD_TOKENS, shard_r
 from sentinel_market.engine.corpus.sequences import Corpus
 from sentinel_market.engine.corpus.shard_codec import encode_shard
 from sentinel_market.train.data.errors import NoDataError
-from sentinel_market.train.data.loading.files import Row, read_rows
+from sentinel_market.train.data.loading.files import read_rows
+from sentinel_market.train.data.loading.rows import Row
 from sentinel_market.train.data.loading.sources import DataFile, DataSource
 from sentinel_market.train.data.prepare import PreparedData, prepare
 from sentinel_market.train.data.reading import BLOCK_TOKENS, normalize_weights
@@ -153,8 +154,8 @@ def _read_start(file: DataFile, characters_left: float, size: float) -> tuple[li
     opened: list[BinaryIO] = []  # This gets the open file, whose position shows the progress.
     rows: list[Row] = []
     length = fraction = 0.0
-    all_rows = read_rows(file.path, on_open=opened.append) if file.path else file.rows
-    is_parquet = file.path is not None and file.name.endswith(".parquet")
+    all_rows = read_rows(file.path, file.encoding, on_open=opened.append) if file.path else file.rows
+    is_parquet = file.name.endswith(".parquet")
     for row in all_rows:
         if is_parquet and not rows:
             import pyarrow.parquet

@@ -137,8 +137,9 @@ def prepare(data: Data, tokenizer: PreTrainedTokenizerBase, settings: DataSettin
     # Steps 1 to 3: load, parse and tokenize the first block of each source.
     sources = read_sources(
         data,
-        column_map,
+        replace(column_map, is_known=settings.rows.is_known),
         settings.mix,
+        encoding=settings.rows.encoding,
         validation=settings.split.validation,
         seed=settings.seed,
         tokenizer=tokenizer,

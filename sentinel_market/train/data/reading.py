@@ -88,6 +88,7 @@ class Source:
         validation: Data | float,
         column_map: ColumnMap,
         *,
+        encoding: str,
         reopen: Callable[[], DataSource],
         share: float,
         size: float,
@@ -97,6 +98,7 @@ class Source:
         report.left_out += files.left_out
         self._encode = partial(encode_files, files.name, column_map=column_map)
         self._make_encoder = make_encoder
+        self._encoding = encoding
         self._own_report = DataReport()  # It covers this source's training files, until `close` adds it to `report`.
         self._reader = self._encode(files.train, encoder=make_encoder(), report=self._own_report)
         rows = take_block(self._reader, size)
@@ -136,7 +138,9 @@ class Source:
             validation = ""
             own_splits = ("validation", "test")
         report = self._validation_report
-        validation_rows = _read_validation(files, validation, column_map, encoder=self._make_encoder(), report=report)
+        validation_rows = _read_validation(
+            files, validation, column_map, encoding=self._encoding, encoder=self._make_encoder(), report=report
+        )
         if not self._uses_split_column:
             return rows, validation_rows
         if not validation_rows:
@@ -238,6 +242,7 @@ def read_sources(
     column_map: ColumnMap,
     mix: MixSettings,
     *,
+    encoding: str,
     validation: Data | float,
     seed: int,
     tokenizer: PreTrainedTokenizerBase,
@@ -246,7 +251,7 @@ def read_sources(
 ) -> list[Source]:
     """Open each source, and tokenize its first block and its separate validation set. Raises ConfigError."""
     cache_folder = find_folder(tokenizer)
-    opened = open_sources(data)
+    opened = open_sources(data, encoding)
     is_mixture = len(opened) > 1
     column_map = replace(column_map, is_optional=is_mixture and not column_map.templates)
 
@@ -256,7 +261,7 @@ def read_sources(
         return files
 
     def reopen(index: int) -> DataSource:
-        return shuffle(open_sources(data)[index])
+        return shuffle(open_sources(data, encoding)[index])
 
     def make_encoder() -> Encoder:
         return encoder.with_cache(TokenCache(cache_folder))
@@ -274,6 +279,7 @@ def read_sources(
             files,
             validation,
             column_map,
+            encoding=encoding,
             reopen=partial(reopen, index),
             share=share,
             size=size,
@@ -307,7 +313,13 @@ def take_block[Row: (EncodedRow, DocumentGroup)](rows: Iterable[Row], max_tokens
 
 
 def _read_validation(
-    source: DataSource, validation: Data | None, column_map: ColumnMap, *, encoder: Encoder, report: DataReport
+    source: DataSource,
+    validation: Data | None,
+    column_map: ColumnMap,
+    *,
+    encoding: str,
+    encoder: Encoder,
+    report: DataReport,
 ) -> list[EncodedRow]:
     """Return the validation rows that the user or the data names, if any.
 
@@ -328,7 +340,7 @@ def _read_validation(
     test_files = list(source.test)
     if validation is not None and get_data_name(validation):
         report.validation_from = get_data_name(validation)
-        for given in open_sources(validation):
+        for given in open_sources(validation, encoding):
             files = given.evaluation_files
             validation_rows += read(given.name, files)
             opened += files
@@ -359,15 +371,10 @@ def _list_unopened(files: list[DataFile], opened: list[DataFile]) -> list[str]:
 
 def _names_own_rows(validation: Data | None, source: DataSource, rows: list[EncodedRow]) -> bool:
     """Return whether `--validation` names the training data itself, whose column `split` holds rows out."""
-    is_same_path = isinstance(validation, str | os.PathLike) and _is_same_path(get_data_name(validation), source.name)
+    if not isinstance(validation, str | os.PathLike):
+        return False
+    is_same_path = expand_path(validation).resolve() == expand_path(source.name).resolve()
     return is_same_path and any(row.split in ("validation", "test") for row in rows)
-
-
-def _is_same_path(first: str, second: str) -> bool:
-    try:
-        return bool(first) and expand_path(first).samefile(expand_path(second))
-    except OSError, ValueError:  # A pattern or a dataset of the hub is no file.
-        return expand_path(first).absolute() == expand_path(second).absolute()
 
 
 def _take_own_split(

@@ -9,17 +9,21 @@ from sentinel_market.utils.errors import ConfigError
 
 @dataclass(frozen=True, kw_only=True)
 class RowSettings:
-    """What a row of the data means.
+    """How the rows of the data are read, and what they mean.
 
     Attributes:
         mapping: The `--map` option, which assigns columns to fields, as in `prompt=question,completion=answer`.
         prompt: The template of `--prompt`, such as `{story} {question}`.
         completion: The template of `--completion`.
+        encoding: The encoding of the files without a byte-order mark, or "" for UTF-8.
+        is_known: Whether an earlier run's data is read again. Its digest then decides whether the columns are right.
     """
 
     mapping: str = ""
     prompt: str = ""
     completion: str = ""
+    encoding: str = ""
+    is_known: bool = field(default=False, repr=False)  # The cache names a result by the repr of its settings.
 
 
 @dataclass(frozen=True, kw_only=True)

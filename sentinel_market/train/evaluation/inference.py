@@ -15,8 +15,8 @@ from sentinel_market.engine.config.metrics import perplexity
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.models.base_model import identify_weights, require_base_model, resolve_model
 from sentinel_market.engine.models.initialization import make_initial_weights
-from sentinel_market.train.data.loading.files import Row
-from sentinel_market.train.data.loading.sources import Data, DataFile, DataSource, open_source
+from sentinel_market.train.data.loading.rows import Row
+from sentinel_market.train.data.loading.sources import Data, DataFile, DataSource, get_data_name, open_source
 from sentinel_market.train.data.prepare import Sample, make_samples
 from sentinel_market.train.data.report import DataReport
 from sentinel_market.train.data.tokenization.documents import Document, DocumentGroup
@@ -140,9 +140,13 @@ def evaluate_model(model: str | Path, data: Data, values: Mapping[str, Any]) -> 
     options = TrainOptions(**values)
     if options.tokens and (options.metrics or options.metric_examples):
         raise ConfigError(f"--tokens {options.tokens} only stops a loss early; remove it, and use --metric-examples")
-    source = open_source(data)
+    source = open_source(data, options.encoding)
     name = require_model_name(model)
     generator = _load_generator(name, answer_device(options))
+    run = generator.source
+    # Other files may well be UTF-8, so only the run's own data inherits its encoding.
+    if run.encoding and not options.encoding and _is_data_of(run, data):
+        source = open_source(data, run.encoding)
     if options.chat_template:
         generator.tokenizer.chat_template = read_template_option(options.chat_template, generator.tokenizer)
         generator = replace(generator)  # `__post_init__` derives the encoder and the stop tokens again.
@@ -150,6 +154,13 @@ def evaluate_model(model: str | Path, data: Data, values: Mapping[str, Any]) -> 
     if options.metrics:
         return _evaluate_metrics(generator, rows, options)
     return _evaluate_loss(generator, rows, options)
+
+
+def _is_data_of(run: RunSources, data: Data) -> bool:
+    """Return whether data is one of a run's sources, or lies inside one."""
+    sources = [run.data] if isinstance(run.data, str) else run.data
+    path = expand_path(get_data_name(data)).resolve()
+    return any(source and path.is_relative_to(str(source)) for source in (*sources, run.validation))
 
 
 class _Rows:

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from sentinel_market.train.data.errors import DropRowError
-from sentinel_market.train.data.loading.files import Row
+from sentinel_market.train.data.loading.rows import Row
 from sentinel_market.train.data.parsing.columns import ColumnMap, flatten_openai_input
 from sentinel_market.train.data.parsing.field_templates import FieldTemplate
 from sentinel_market.train.options import TrainOptions

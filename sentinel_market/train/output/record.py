@@ -51,6 +51,7 @@ class RunSources:
         map: The column mapping.
         prompt: The field template of `--prompt`, which has built the prompts from columns, if any.
         completion: The same for the completions.
+        encoding: The encoding of the files, if it is not UTF-8.
         validation: The path of separate validation examples, or their share of the data.
         validation_sequences: The size of the validation set, or 0 if it is unknown.
         validation_is_cut: Whether the validation set is only the beginning of a larger dataset.
@@ -74,6 +75,7 @@ class RunSources:
     map: str = ""
     prompt: str = ""
     completion: str = ""
+    encoding: Annotated[str, _OMIT_UNSET] = ""
     validation: str | tuple[str, ...] = ""
     validation_sequences: Annotated[int, _OMIT_UNSET] = 0
     validation_is_cut: Annotated[bool, _OMIT_UNSET] = False

@@ -249,7 +249,7 @@ class RunFolder:
     def _damage_error(self) -> ConfigError:
         return ConfigError(
             f"{self._state_folder} is damaged or from another version; resume it with the release that started it, "
-            "pass a result or a checkpoint of the run to `sentinel job continue`, or name a new or empty folder"
+            "or add --out FOLDER with a new folder, also to continue from a result or a checkpoint of the run"
         )
 
 

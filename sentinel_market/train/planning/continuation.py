@@ -38,7 +38,7 @@ from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.text import escape_controls
 
 _SCHEDULE_OPTIONS: Final = (*LENGTH_OPTIONS, "schedule", "decay_steps", "learning_rate", "min_learning_rate")
-_SOURCE_OPTIONS: Final = ("data_weights", "map", "prompt", "completion", "validation")
+_SOURCE_OPTIONS: Final = ("data_weights", "map", "prompt", "completion", "encoding", "validation")
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -42,9 +42,7 @@ def prepare_data(
     tokens: int | None = None,
     validation: Data | float,
     earlier_data: Sequence[str] = (),
-    mapping: str,
-    prompt: str = "",
-    completion: str = "",
+    rows: RowSettings,
     seed: int,
     dry_run: bool = False,
 ) -> PreparedData:
@@ -57,9 +55,6 @@ def prepare_data(
         tokens: The number of training tokens after which to stop reading.
         validation: Separate examples for the validation loss, or their share of the data.
         earlier_data: See `RunSources.earlier_data`.
-        mapping: The meaning of the data's columns, as `--map` gives it.
-        prompt: The template of `--prompt`.
-        completion: The template of `--completion`.
         dry_run: Whether to read only a sample of a large dataset; see `data.estimate`.
 
     Raises:
@@ -67,7 +62,7 @@ def prepare_data(
         DiskError: The cache's disk is full or broken.
     """
     settings = DataSettings(
-        rows=RowSettings(mapping=mapping, prompt=prompt, completion=completion),
+        rows=rows,
         mix=MixSettings(weights=weights, tokens=tokens),
         split=SplitSettings(validation=validation, earlier_data=earlier_data),
         sequences=SequenceSettings(
@@ -106,7 +101,7 @@ def prepare_data(
 def _load_or_prepare(
     data: Data, tokenizer: PreTrainedTokenizerBase, settings: DataSettings, *, dry_run: bool
 ) -> PreparedData:
-    sources = open_sources(data)
+    sources = open_sources(data, settings.rows.encoding)
     validation = settings.split.validation
     has_validation_data = parse_share(validation) is None and get_data_name(validation)
     validation_sources = open_sources(validation) if has_validation_data else []
@@ -146,9 +141,13 @@ def prepare_again(spec: TrainSpec, source: RunSources) -> PreparedData:
             tokens=source.tokens,
             validation=source.validation,
             earlier_data=source.earlier_data,
-            mapping=source.map,
-            prompt=source.prompt,
-            completion=source.completion,
+            rows=RowSettings(
+                mapping=source.map,
+                prompt=source.prompt,
+                completion=source.completion,
+                encoding=source.encoding,
+                is_known=True,
+            ),
             seed=spec.seed,
         )
         problem = "" if prepared.corpus.digest == spec.data.digest else f"{get_data_name(source.data)} has changed"

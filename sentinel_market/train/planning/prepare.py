@@ -11,6 +11,7 @@ from sentinel_market.engine.models.architecture import with_narrow_boundaries, w
 from sentinel_market.engine.models.base_model import has_weights, identify_weights, resolve_model
 from sentinel_market.engine.stages.checks import require_full_training, require_trainable, require_trainable_spec
 from sentinel_market.train.data.loading.sources import Data
+from sentinel_market.train.data.settings import RowSettings
 from sentinel_market.train.data.tokenization.template_option import read_template_option, require_template
 from sentinel_market.train.data.tokenizer import digest_vocabulary, load_tokenizer
 from sentinel_market.train.evaluation.run_format import check_repeated_format
@@ -80,9 +81,9 @@ def prepare_run(
         tokens=options.tokens,
         validation=options.validation,
         earlier_data=earlier_data,
-        mapping=options.map,
-        prompt=options.prompt,
-        completion=options.completion,
+        rows=RowSettings(
+            mapping=options.map, prompt=options.prompt, completion=options.completion, encoding=options.encoding
+        ),
         seed=options.seed,
         dry_run=dry_run,
     )
@@ -110,6 +111,7 @@ def prepare_run(
         map=options.map,
         prompt=options.prompt,
         completion=options.completion,
+        encoding=options.encoding,
         validation=validation_name(options.validation),
         validation_sequences=len(corpus.validation),
         validation_is_cut=prepared.report.validation_is_cut,

@@ -18,15 +18,8 @@ from operator import length_hint
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeGuard
 
-from sentinel_market.train.data.loading.files import (
-    COMPRESSION_SUFFIX,
-    Row,
-    as_row,
-    from_arrow,
-    get_format_suffix,
-    is_table,
-    read_rows,
-)
+from sentinel_market.train.data.loading.files import COMPRESSION_SUFFIX, get_format_suffix, is_table, read_rows
+from sentinel_market.train.data.loading.rows import CLASS_LOST, Row, TypedRow, as_row
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import exists, expand_path, is_dir, is_file
 from sentinel_market.utils.library_errors import short_reason
@@ -69,6 +62,7 @@ class DataFile:
     """The split that its name indicates, or None."""
     is_plain_file: bool = False
     path: Path | None = None
+    encoding: str = ""
     num_rows: float = _UNKNOWN_NUM_ROWS
     """For a split without a path, its number of rows, if that is known without reading it."""
     is_sample: bool = False
@@ -143,16 +137,16 @@ def _splits_of_words(name: str) -> list[Split | None]:
     return splits
 
 
-def open_sources(data: Data) -> list[DataSource]:
+def open_sources(data: Data, encoding: str = "") -> list[DataSource]:
     """Find the files of each source. No rows are read yet.
 
     Raises:
         ConfigError: There is no such data.
     """
     if not is_source_list(data):
-        return [open_source(data)]
+        return [open_source(data, encoding)]
     try:
-        return [open_source(item, f" at index {index}") for index, item in enumerate(data)]
+        return [open_source(item, encoding, f" at index {index}") for index, item in enumerate(data)]
     except ConfigError as error:
         if isinstance(data, tuple):  # The command line passes a tuple, and cannot pass texts.
             raise
@@ -169,7 +163,7 @@ def require_no_validation_file(source: DataSource) -> None:
         )
 
 
-def open_source(data: Data, position: str = "") -> DataSource:
+def open_source(data: Data, encoding: str = "", position: str = "") -> DataSource:
     """Like `open_sources` for one source. `position`, such as " at index 2", ends the name of in-memory data."""
     if isinstance(data, DataSource):
         return data
@@ -184,15 +178,15 @@ def open_source(data: Data, position: str = "") -> DataSource:
     try:
         path = expand_path(name)
         if is_file(path):
-            return DataSource(name, [_open_file(path)])
+            return DataSource(name, [_open_file(path, encoding)])
         if is_dir(path):
-            return _files_source(name, path, *_walk(path))
+            return _files_source(name, path, *_walk(path), encoding=encoding)
         matches = sorted(map(Path, glob.glob(str(path), recursive=True)))  # noqa: PTH207 (the pattern may be absolute)
         files = [match for match in matches if is_file(match)]
         if files:
             left_out = [f"{match} is not a file" for match in matches if not is_file(match) and "**" not in name]
             common_folder = Path(os.path.commonpath([file.parent for file in files]))
-            return _files_source(name, common_folder, files, left_out)
+            return _files_source(name, common_folder, files, left_out, encoding=encoding)
         has_file_suffix = is_table(path) or get_format_suffix(path) in (".txt", ".md")
         if _HUB_NAME.fullmatch(name) and not has_file_suffix and not exists(path.parent):
             return _by_split(name, _open_in_memory(name, _load_from_hub(name)), [])
@@ -247,21 +241,18 @@ def _walk(folder: Path) -> tuple[list[Path], list[str]]:
     return files, left_out
 
 
-def _files_source(name: str, folder: Path, files: list[Path], left_out: list[str]) -> DataSource:
-    """Open the files below `folder` and guess their splits. Skip caches, and metadata files next to tables."""
+def _files_source(name: str, folder: Path, files: list[Path], left_out: list[str], *, encoding: str) -> DataSource:
+    """Open the files below `folder` and guess their splits. Skip metadata and caches next to tables."""
     if any(is_table(file) and not _is_metadata(file) for file in files):
-        metadata_notes = [f"{file} only describes the data" for file in files if _is_metadata(file)]
+        metadata_notes = [f"{file} only describes the data, or is a cache" for file in files if _is_metadata(file)]
         left_out = metadata_notes + left_out
         files = [file for file in files if not _is_metadata(file)]
-    cache_notes = [f"{file} is a cache file of the datasets library" for file in files if _is_cache(file)]
-    left_out = left_out + cache_notes
-    files = [file for file in files if not _is_cache(file)]
     if not files:
         raise ConfigError(f"the folder {name} has no files; put your texts or examples in it")
     data_files = []
     for file in files:
         split = _split_of_path(file.relative_to(folder))
-        data_files.append(replace(_open_file(file), split=split))
+        data_files.append(replace(_open_file(file, encoding), split=split))
     text_splits = [data_file.split for data_file in data_files if data_file.is_plain_file]
     few_name_a_split = text_splits.count(None) > 0.9 * len(text_splits)
     has_both_splits = "train" in text_splits and ("validation" in text_splits or "test" in text_splits)
@@ -280,14 +271,10 @@ def _stem(file: Path) -> str:
     return file.name.partition(".")[0].lower()
 
 
-def _is_cache(file: Path) -> bool:
-    """Return whether `Dataset.map` wrote this file. `map` stores its cache beside the original rows."""
-    return file.match("cache-*.arrow") and exists(file.with_name("dataset_info.json"))
-
-
 def _is_metadata(file: Path) -> bool:
-    is_saved_state = file.name == "state.json" and exists(file.with_name("dataset_info.json"))
-    return _stem(file) in _METADATA_STEMS or is_saved_state
+    """Return whether a file is no data. `save_to_disk` writes a state, and `Dataset.map` its cache beside the rows."""
+    is_by_library = file.name == "state.json" or file.match("cache-*.arrow")
+    return _stem(file) in _METADATA_STEMS or (is_by_library and exists(file.with_name("dataset_info.json")))
 
 
 def _split_of_path(relative: Path) -> Split | None:
@@ -312,8 +299,10 @@ def _exact_split(names: Sequence[str]) -> Split | None:
     return None
 
 
-def _open_file(file: Path) -> DataFile:
-    return DataFile(str(file), read_rows(file), is_plain_file=not is_table(file), path=file)
+def _open_file(file: Path, encoding: str) -> DataFile:
+    return DataFile(
+        str(file), read_rows(file, encoding), is_plain_file=not is_table(file), path=file, encoding=encoding
+    )
 
 
 # ---- the hub, and rows in memory
@@ -352,11 +341,9 @@ def _open_in_memory(name: str, data: Any) -> list[DataFile]:
         return [DataFile(name, _list_rows(name, data), num_rows=len(data))]
     if _is_arrow_table(data):
         return [DataFile(name, _table_rows(name, data), num_rows=length_hint(data) or _UNKNOWN_NUM_ROWS)]
-    import datasets
-
-    if isinstance(data, datasets.Dataset | datasets.IterableDataset):
+    if _is_hf_dataset(data) and not isinstance(data, dict):
         return [_open_dataset(name, data)]
-    if isinstance(data, datasets.DatasetDict | datasets.IterableDatasetDict) and data:
+    if _is_hf_dataset(data) and data:
         files = []
         for split in sorted(map(str, data)):
             files.append(_open_dataset(f"the split {split} of {name}", data[split], infer_split(split)))
@@ -381,20 +368,32 @@ def _list_rows(name: str, rows: Iterable[Any]) -> Iterator[Row]:
     for number, row in enumerate(rows, 1):
         if not isinstance(row, Mapping | list):
             raise ConfigError(f"row {number} of {name} is a {type(row).__name__}; each example must be a dict")
-        yield as_row(_as_json_types(row))
+        yield dict(TypedRow(as_row(row), is_padded=False))  # The values are the user's own, so they need no notes.
 
 
-def _table_rows(name: str, table: ArrowTable) -> Iterator[Row]:
+def _table_rows(name: str, table: Any) -> Iterator[Row]:
     import pyarrow
 
     try:
-        for batch in pyarrow.table(table).to_batches(max_chunksize=1024):
-            yield from map(from_arrow, batch.to_pylist())
+        if hasattr(table, "itertuples"):
+            yield from _frame_rows(table)
+        else:
+            for batch in pyarrow.table(table).to_batches(max_chunksize=1024):
+                yield from map(TypedRow, batch.to_pylist())
     except (pyarrow.ArrowException, TypeError, ValueError, OverflowError) as error:
         raise ConfigError(
-            f"{name} cannot be read as a table ({short_reason(error)}); pass a list with a dict for each row, such as "
-            "frame.to_dict('records')"
+            f"{name} cannot be read as a table ({short_reason(error)}); pass a list with a dict for each row"
         ) from None
+
+
+def _frame_rows(frame: Any) -> Iterator[Row]:
+    """Read a `DataFrame` of pandas without Arrow, which would give all objects of a column the same keys and types."""
+    if not frame.columns.is_unique:
+        raise ValueError("two columns have the same name")
+    is_index_a_column = any(frame.index.names) and frame.index.name not in frame
+    for row in frame.reset_index(drop=not is_index_a_column).to_dict("records"):
+        is_from_arrow = any(hasattr(cell, "ndim") for cell in row.values())  # Arrow turns lists into arrays.
+        yield TypedRow(row, is_padded=is_from_arrow)
 
 
 def _dataset_rows(name: str, dataset: datasets.Dataset | datasets.IterableDataset) -> Iterator[Row]:
@@ -405,14 +404,16 @@ def _dataset_rows(name: str, dataset: datasets.Dataset | datasets.IterableDatase
         if isinstance(dataset, datasets.IterableDataset) or dataset.format["type"] != "custom":
             dataset = dataset.with_format(None)
         features = dataset.features or {}  # A stream may not know them.
-        class_names = {column: kind.names for column, kind in features.items() if isinstance(kind, datasets.ClassLabel)}
-        for stored in dataset:
-            row = from_arrow(_as_json_types(stored))
-            # A ClassLabel is stored as a number, and means its name. The number -1 means no class.
-            for column in class_names.keys() & row.keys():
-                class_id = row[column]
-                if type(class_id) is int:
-                    row[column] = class_names[column][class_id] if class_id >= 0 else None
+        earlier_classes = _find_class_columns(getattr(dataset, "_ex_iterable", None))
+        for row in map(TypedRow, dataset):
+            for column, number in row.items():
+                if type(number) is not int:
+                    continue
+                # A ClassLabel is stored as a number, and means its name. The number -1 means no class.
+                if isinstance(features.get(column), datasets.ClassLabel):
+                    row[column] = features[column].names[number] if number >= 0 else None
+                elif column in earlier_classes or (earlier_classes and not features):  # It may be a renamed one.
+                    row.changes.add((column, CLASS_LOST))
             yield row
     except Exception as error:  # Decoders and transforms can raise anything.
         raise ConfigError(
@@ -420,14 +421,13 @@ def _dataset_rows(name: str, dataset: datasets.Dataset | datasets.IterableDatase
         ) from error
 
 
-def _as_json_types(value: Any) -> Any:
-    """Return a copy in which arrays, tensors and tuples are lists, and keys are strings."""
-    if isinstance(value, Mapping):
-        return {str(key): _as_json_types(item) for key, item in value.items()}
-    if type(value).__name__ == "NAType":  # This is the missing value of pandas.
-        return None
-    if hasattr(value, "tolist"):
-        value = value.tolist()
-    if isinstance(value, list | tuple):
-        return [_as_json_types(item) for item in value]
-    return value
+def _find_class_columns(step: Any) -> set[str]:
+    """Return the columns that were a `ClassLabel` at any step of a stream.
+
+    `IterableDataset.map` forgets the features, and only the private chain of steps still has them.
+    """
+    features = getattr(step, "features", None) or {}
+    columns = {column for column, kind in features.items() if hasattr(kind, "int2str")}
+    for inner in filter(None, getattr(step, "ex_iterables", [getattr(step, "ex_iterable", None)])):
+        columns |= _find_class_columns(inner)
+    return columns

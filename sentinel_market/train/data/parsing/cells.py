@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from sentinel_market.train.data.errors import DropRowError
-from sentinel_market.train.data.loading.files import has_bad_characters
+from sentinel_market.train.data.loading.rows import has_bad_characters
 
 LOSS_FLAGS: Final = {
     **dict.fromkeys(("weight", "sample_weight", "loss_weight", "loss_scale", "loss", "step_loss_mask"), True),

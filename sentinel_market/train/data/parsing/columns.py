@@ -6,13 +6,12 @@ the loss mask. `ColumnMap.get_layout` finds the layout of each row, and `example
 """
 
 import re
-import shlex
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal, cast
 
-from sentinel_market.train.data.loading.files import Row
+from sentinel_market.train.data.loading.rows import Row
 from sentinel_market.train.data.parsing.cells import (
     LOSS_FLAGS,
     MEDIA_KEYS,
@@ -68,22 +67,27 @@ _KNOWN_LAYOUTS: Final[tuple[Layout, ...]] = (
     {"raw_content": "text"},
 )
 """The main columns of each format. If a row matches several formats, the first wins."""
+_PLAIN_PAIRS: Final[tuple[Layout, ...]] = (
+    {"question": "prompt", "answer": "completion"},
+    {"input": "prompt", "output": "completion"},
+)
+"""These names have other roles next to a column of the formats above, so they count only if the row has none."""
+_KNOWN_COLUMNS: Final = set().union(*_KNOWN_LAYOUTS) - {"output"}
 
 _PROMPT_COLUMNS: Final = ("prompt", "messages", "conversations", "instruction", "question", "problem")
 _COMPLETION_COLUMNS: Final = ("completion", "output", "response", "answer", "solution")
 CHOICE_COLUMN: Final = re.compile(r"[A-E]|(?i:op[a-e]|(option|choice|answer|ending|sol)[ _]?[a-e\d])")
-"""This matches the columns of a multiple-choice question. The last character is the choice's label."""
-_CHOICE_LISTS: Final = ("choices", "options", "endings")
+"""This matches the columns of a multiple-choice question."""
 CONTEXT_COLUMNS: Final = (
     *("input", "context", "contexts", "sql_context", "passage", "passages", "paragraph"),
-    *("document", "documents", "article", "story", *_CHOICE_LISTS),
+    *("document", "documents", "article", "story", "choices", "options", "endings"),
 )
 """An answer usually depends on these columns, so the data is refused if the model would not see them."""
 _SENTENCE_WORDS: Final = 5
 _ANSWER_NAME: Final = re.compile(
     "answer|solution|output|response|completion|reference|truth|target|expla|reason|equation|chosen|rejected|preferred"
 )
-"""A column with such a name would give the answer away, so it is never proposed for the prompt."""
+"""A column with such a name would give the answer away, so it never counts as context."""
 CHOSEN_COLUMNS: Final = (
     *("chosen", "chosen_response", "chosen_messages", "response_chosen", "preferred", "accepted"),
     *("preferred_output", "preferred_completion", "response_j"),
@@ -147,6 +151,7 @@ class ColumnMap:
         templates: The templates of the prompt and the completion. Each adds a column named after its flag to `main`.
         text_columns: The result of `find_text_columns` for the file that is being read.
         is_optional: Whether a file without any column of `main` falls back to the usual names. A mixture sets it.
+        is_known: See `RowSettings`.
     """
 
     main: Layout = field(default_factory=dict)
@@ -155,6 +160,7 @@ class ColumnMap:
     templates: tuple[FieldTemplate, ...] = ()
     text_columns: Sequence[str] = ()
     is_optional: bool = False
+    is_known: bool = False
 
     @classmethod
     def parse(cls, text: str, *, prompt: str = "", completion: str = "") -> ColumnMap:
@@ -163,10 +169,9 @@ class ColumnMap:
         Raises:
             ConfigError: The map or a template is not valid, or it names preference pairs or their rejected answers.
         """
-        optional_keys = ", ".join(f"{name}=" for name in _MAPPABLE_COMPANIONS)
         usage = (
             f"--map {text} is not valid; write prompt=COLUMN,completion=COLUMN or messages=COLUMN or text=COLUMN, "
-            f"and add {optional_keys} or ignore= as needed; --prompt joins several columns"
+            f"and add {'=, '.join(_MAPPABLE_COMPANIONS)}= or ignore= as needed; --prompt joins several columns"
         )
         keywords = _parse_map_items(text, usage)
         if {"chosen", "rejected"}.intersection(keywords.values()):
@@ -272,29 +277,8 @@ def find_unseen_context(row: Row, layout: Layout, chat: str) -> list[str]:
                 unseen.append(column)
     if any(map(CHOICE_COLUMN.fullmatch, unseen)):
         # If one choice is missing, report all choices, because the others appear in the question only by chance.
-        context = (column for column, meaning in layout.items() if meaning == "context")
-        return [column for column in context if column in unseen or CHOICE_COLUMN.fullmatch(column)]
+        return [column for column in layout if column in unseen or CHOICE_COLUMN.fullmatch(column)]
     return unseen
-
-
-def propose_prompt(row: Row, layout: Layout, unseen: Sequence[str], *, answer: object) -> str:
-    """Return the `--prompt` option that appends unseen context to the prompt of a layout.
-
-    If the row's `answer` is one digit or capital letter, and not itself a choice, it is taken for a choice's label.
-    The prompt then labels the choices 0, 1, 2 or A, B, C, and asks for only the label.
-    """
-    lines = []
-    for name in ("prompt", "input"):
-        lines += [f"{{{column}}}" for column in layout if layout[column] == name]
-    for column in unseen:
-        is_label = re.fullmatch("[0-9A-Z]", str(answer)) and answer not in leaves(parse_stored(row[column]))
-        if is_label and column.lower() in _CHOICE_LISTS:
-            first_label = "0" if str(answer).isdigit() else "A"
-            lines.append(rf"{{{column}:{first_label}}}\nAnswer with only the label of the right choice.")
-            continue
-        label = f"{column[-1].upper()}. " if CHOICE_COLUMN.fullmatch(column) else ""
-        lines.append(f"{label}{{{column}}}")
-    return "--prompt " + shlex.quote(r"\n".join(lines))
 
 
 def flatten_openai_input(row: Row) -> Row:
@@ -360,7 +344,7 @@ def _known_layout(row: Row) -> Layout:
     """Return the main columns of the known format that fits the row best, or {} if the row has no such format."""
     spelling = by_lower_name(row)
     present: list[Layout] = []
-    for known in _KNOWN_LAYOUTS:
+    for known in _PLAIN_PAIRS if _KNOWN_COLUMNS.isdisjoint(spelling) else _KNOWN_LAYOUTS:
         if known.keys() <= spelling.keys():
             present.append({spelling[name]: meaning for name, meaning in known.items()})
 

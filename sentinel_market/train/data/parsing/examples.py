@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from sentinel_market.engine.corpus.sequences import IGNORED
 from sentinel_market.train.data.errors import DropRowError, ExcludeRowError, RefuseDataError
-from sentinel_market.train.data.loading.files import Row
+from sentinel_market.train.data.loading.rows import Row
 from sentinel_market.train.data.loading.sources import Split, infer_split
 from sentinel_market.train.data.parsing.cells import (
     LOSS_FLAGS,
@@ -36,7 +36,6 @@ from sentinel_market.train.data.parsing.columns import (
     Field,
     Layout,
     find_unseen_context,
-    propose_prompt,
 )
 from sentinel_market.train.data.parsing.messages import (
     TEXT_PARTS,
@@ -349,13 +348,10 @@ class RowReader:
         seen_text = "\n".join(message.content for message in messages)
         unseen = find_unseen_context(self._row, self._layout, seen_text)
         if unseen:
-            is_plain = isinstance(self._first_cell("prompt")[1], str)
-            _, answer = self._first_cell("completion")
-            proposal = propose_prompt(self._row, self._layout, unseen, answer=answer)
-            way_out = f"add {proposal}" if is_plain else "put it in a message"
             raise RefuseDataError(
-                f"has text in {', '.join(unseen)} that the model would not see; {way_out}, or if the answers do not "
-                f"depend on it, add --map ignore={'+'.join(unseen)}"
+                f"has text in {', '.join(unseen)} that the model would not see; put it in a message, or build the "
+                r"prompt from your columns, as in --prompt '{question}\n{passage}'; if the answers do not depend on "
+                f"it, add --map ignore={'+'.join(unseen)}"
             )
         self.unused_columns.update(self._filled_columns("context"))
 

@@ -10,7 +10,7 @@ from string import Formatter
 from typing import Any
 
 from sentinel_market.train.data.errors import DropRowError
-from sentinel_market.train.data.loading.files import Row
+from sentinel_market.train.data.loading.rows import Row
 from sentinel_market.train.data.parsing.cells import is_empty, list_columns, parse_stored, read_any_as_text, read_lines
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls

@@ -1,19 +1,19 @@
-"""Detect ambiguous dataset formats, and propose a `--map` or a `--prompt`.
+"""Finds the data whose format is unclear, and asks for `--map`.
 
-`--map` is the option with which the user names the columns, such as `prompt=question,completion=answer`. A row's
+`--map` is the option with which the user names the columns, such as `prompt=question,completion=reply`. A row's
 *layout* is the meaning of its columns where that is known. `tokenization.rows` builds its errors with these
-functions.
+functions. Each explanation continues "chat.jsonl ...".
 
-People copy a proposal without reading it. So a proposal names a column only if its name shows its role, or if it is
-the only candidate.
+People copy advice without reading it. So it lists the columns, and never guesses their roles.
 """
 
-import shlex
-from collections.abc import Iterable
-from typing import Final
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
 
-from sentinel_market.train.data.errors import ColumnsError
-from sentinel_market.train.data.loading.files import Row
+from sentinel_market.train.data.errors import NoDataError
+from sentinel_market.train.data.loading.rows import Row
 from sentinel_market.train.data.parsing.cells import (
     as_message_list,
     by_lower_name,
@@ -24,21 +24,16 @@ from sentinel_market.train.data.parsing.cells import (
 )
 from sentinel_market.train.data.parsing.columns import (
     CHOSEN_COLUMNS,
-    CONTEXT_COLUMNS,
     PAIRS_ADVICE,
     PROMPTS_ADVICE,
     REJECTED_COLUMNS,
     ColumnMap,
     Layout,
-    find_unseen_context,
-    propose_prompt,
 )
-from sentinel_market.train.data.parsing.messages import ROLES, last_role, list_roles
+from sentinel_market.train.data.parsing.messages import ROLES, last_role
+from sentinel_market.utils.text import escape_controls
 
-_PROMPT_COLUMNS: Final = (
-    *("messages", "conversations", "instruction", "prompt", "question", "query", "problem"),
-    *("input", "inputs", "text", "sentence", "dialogue", *CONTEXT_COLUMNS),
-)
+# These names show a part of an example even if the cells do not, as with numbers or rows that are sorted by class.
 _ANSWER_COLUMNS: Final = (
     *("completion", "output", "response", "solution", "answer", "reply"),
     *("outputs", "target", "targets", "summary", "chosen"),
@@ -47,134 +42,115 @@ _CLASS_COLUMNS: Final = (
     *("label_text", "label_name", "category", "class", "intent", "sentiment", "emotion", "topic", "tag"),
     *("translation", "correction"),
 )
-_TEXT_COLUMNS: Final = ("code", "document", "article", "story", "body", "contents", "markdown", "raw_text", "maintext")
-_PLACEHOLDER: Final = "COLUMN"
+_METADATA: Final = re.compile(r"title|author|source|subset|lang(uage)?|licen[cs]es?|meta(data)?|date|(.*[_ ])?id", re.I)
+"""Corpora describe their texts in these columns. Their cells cannot be told from short answers."""
+_WORDS: Final = re.compile(r"(?s)(?=.*?[^\W\d_])(.*\s.*|[^\d/:_]+)")
+"""This matches words or code, but not a number, a date, an id or a URL."""
+_SENTENCE: Final = re.compile(r"(?s)(?![{[])(\S++\s++){4}.+")
+"""This matches at least five words, but not JSON, in which corpora keep their metadata."""
+_MAX_PROMPT_CHARACTERS: Final = 500
+"""A longer text is taken for a document. Only a sentence next to it can be an answer."""
+_TURNS_ADVICE: Final = 'put each whole chat into one row, as {"messages": [...]}'
 
 
 def explain_ambiguous_row(row: Row, layout: Layout) -> str:
     """Describe the ambiguity of a row that has no `--map`, or return "" if its format is clear.
 
-    A row is ambiguous if it is a preference pair, or has an answer in a column that the layout does not read. The
-    result continues "chat.jsonl ...", and ends with a proposal.
+    A row is ambiguous if it is a preference pair or one message, or if the name of an unread column shows an answer.
     """
-    fields = set(layout.values())
-    if "input_ids" in fields:
+    if "input_ids" in layout.values():
         return ""
     chosen = _first_filled(row, CHOSEN_COLUMNS)
-    rejected = _first_filled(row, REJECTED_COLUMNS)
-    if chosen and rejected and not is_boolean(row[chosen]):
+    if chosen and _first_filled(row, REJECTED_COLUMNS) and not is_boolean(row[chosen]):
         return (
-            f"is preference data ({chosen} and {rejected}); {PAIRS_ADVICE}; to train on the chosen answers, "
-            f"try {_preference_map(row, chosen)}"
+            f"is preference data (it has: {list_columns(row)}); {PAIRS_ADVICE}; to train on the chosen answers, add "
+            f"--map prompt=COLUMN,completion={chosen}, or --map messages={chosen} if they are whole chats"
         )
-    main = next((column for column, meaning in layout.items() if meaning in ("text", "messages")), "")
-    if not main or is_empty(row[main]):
+    main = _find_unanswered(row, layout)
+    if not main:
         return ""
     answer = _first_filled(row, _ANSWER_COLUMNS)
-    if "messages" in fields:
-        if answer and last_role(row[main]) in ("user", "tool"):
-            proposal = _prompt_completion_map(row, answer)
-            return f"has its last answer in the column {answer}, not in {main}; try {proposal}"
-        return ""
+    if layout[main] == "messages":
+        return _explain_skipped(answer) if answer else ""
     if get_role(row) in ROLES:
-        return 'has single messages as rows; put each whole chat into one row, as {"messages": [...]}'
+        return f"has single messages as rows; {_TURNS_ADVICE}"
     # `text` is often a formatted copy of the other columns. If it lacks the prompt or the answer, it is not a copy.
     answer = answer or _first_filled(row, _CLASS_COLUMNS)
     for other in (answer, _first_filled(row, ("prompt", "instruction", "question"))):
         if other and str(row[other]).strip() not in str(row[main]):
-            proposal = _prompt_completion_map(row, answer or main)
+            return _explain_skipped(other)
+    return ""
+
+
+def explain_skipped_answers(rows: Sequence[Row], column_map: ColumnMap) -> str:
+    """Describe an unread column whose cells may be answers, classes or speakers, or return "" if there is none.
+
+    Such a column has varying words that the text lacks, in most of these first rows of a file.
+    """
+    cells: dict[str, list[str]] = defaultdict(list)
+    for row in rows:
+        layout = column_map.get_layout(row)
+        main = _find_unanswered(row, layout)
+        for column in row if main else ():
+            is_explained = column in layout or column in column_map.ignored or _METADATA.fullmatch(column)
+            if not is_explained and _may_be_answer(row[column], str(row[main])):
+                cells[column].append(str(row[column]))
+                if len(cells[column]) > max(2, len(rows) / 2) and len(set(cells[column])) > 1:
+                    return _explain_skipped(column)
+    return ""
+
+
+def explain_wrapped_rows(row: Row, layout: Layout) -> str:
+    """Describe a file's only row if that holds a whole table, as `{"data": [...]}` does, or else return ""."""
+    for column, cell in reversed(row.items()):  # The rows usually follow their description.
+        needs_other_cell = not layout or (layout.get(column) in ("prompt", "text", "messages"))
+        if needs_other_cell and isinstance(cell, list | dict) and len(cell) > 1 and not as_message_list(cell):
             return (
-                f"has the columns {main} and {other}; for language modeling, use --map text={main}, and for "
-                f"prompt-completion training, try {proposal}"
+                f"is one object and not a list of rows, which seem to be inside {column[:40]!r}; save only the list of "
+                "rows, or in pandas use to_json(orient='records')"
             )
     return ""
 
 
-def make_columns_error(name: str, row: Row, column_map: ColumnMap) -> ColumnsError:
+def make_columns_error(name: str, row: Row, column_map: ColumnMap) -> NoDataError:
     """Return the error for a table in which no row has a layout. `row` is the table's first row."""
     if not row:
-        return ColumnsError(f"{name} has no rows; put your texts or examples in it")
-    problem = "matches no known dataset format"
-    proposal = _propose_map(row)
-    if list(column_map.main.values()) in (["prompt"], ["completion"]):
-        other = "completion" if "prompt" in column_map.main.values() else "prompt"
-        problem = f"has no clear {other} column"
-        proposal = f"--{other} '{{{_PLACEHOLDER}}}'"
-    has_only_prompts = proposal.endswith((f"completion={_PLACEHOLDER}", f"--completion '{{{_PLACEHOLDER}}}'"))
-    if has_only_prompts:
-        problem = "has no clear completion column"
+        return NoDataError(f"{name} is empty; put your texts or examples in it")
     missing = [column for column in column_map.main if column not in row]
-    if missing:
-        problem = f"has no column {missing[0]}"
-    advice = f"name yours in place of {_PLACEHOLDER} in" if _PLACEHOLDER in proposal else "try"
-    if has_only_prompts and not missing:
-        advice = f"{PROMPTS_ADVICE}; if it has answers, {advice}"
-    return ColumnsError(f"{name} {problem} (it has: {list_columns(row)}); {advice} {proposal}")
+    problem = f"has no column {missing[0]}" if missing else "matches no known dataset format"
+    return NoDataError(
+        f"{name} {problem} (it has: {list_columns(row)}); name the columns with --map prompt=COLUMN,completion=COLUMN, "
+        f"or with messages= or text=, or remove any title above them; {PROMPTS_ADVICE}"
+    )
 
 
-def _propose_map(row: Row) -> str:
-    """Guess a `--map` from a row. It has the placeholder wherever the user must choose the column."""
-    chosen = _first_filled(row, CHOSEN_COLUMNS)
-    if chosen and not is_boolean(row[chosen]):
-        return _preference_map(row, chosen)
-    usable = {column: cell for column, cell in row.items() if column.lower() not in REJECTED_COLUMNS}
-    chats = [column for column, cell in usable.items() if as_message_list(cell) and not isinstance(cell, dict)]
-    answer = _first_filled(usable, _ANSWER_COLUMNS)
-    if len(chats) == 1 and answer not in chats:
-        if last_role(row[chats[0]]) == "user":
-            return _map(f"prompt={chats[0]},completion={answer or _PLACEHOLDER}")
-        return _map(f"messages={chats[0]}")
-    only_context = [column for column in CONTEXT_COLUMNS if column != "input"]  # "input" can also be a prompt.
-    prompt = _first_filled(usable, _PROMPT_COLUMNS)
-    if answer or (prompt and prompt not in only_context):
-        completion = answer or _first_filled(usable, (*_CLASS_COLUMNS, "label"))
-        return _prompt_completion_map(usable, completion or _PLACEHOLDER)
-    if chats:
-        return _map(f"messages={_PLACEHOLDER}")
-    texts = [column for column, cell in usable.items() if isinstance(cell, str) and not cell.isdigit()]
-    if len(texts) == 1 and len(usable) == len(row):
-        return _map(f"text={texts[0]}")
-    text = _first_filled(row, _TEXT_COLUMNS) or _PLACEHOLDER
-    return f"--map prompt={_PLACEHOLDER},completion={_PLACEHOLDER}, or for language modeling, use --map text={text}"
+def _find_unanswered(row: Row, layout: Layout) -> str:
+    """Return the column of a text, or of a chat that ends before an answer, or else ""."""
+    for column, meaning in layout.items():
+        is_text = meaning == "text" and not is_empty(row[column])
+        if is_text or (meaning == "messages" and last_role(row[column]) in ("user", "tool")):
+            return column
+    return ""
 
 
-def _preference_map(row: Row, chosen: str) -> str:
-    """Return the `--map` that learns only the chosen answers of preference data."""
-    roles = list_roles(row[chosen])
-    if "user" in roles:
-        return _map(f"messages={chosen}")
-    others = [column for column in row if column != chosen and column.lower() not in REJECTED_COLUMNS]
-    if not roles and not any(isinstance(row[column], str | list) for column in others):
-        return _map(f"text={chosen}")
-    return _prompt_completion_map(row, chosen)
+def _may_be_answer(cell: Any, text: str) -> bool:
+    words = str(cell).strip()
+    pattern = _SENTENCE if len(text) > _MAX_PROMPT_CHARACTERS else _WORDS
+    return isinstance(cell, str | list | dict) and bool(pattern.fullmatch(words)) and words not in text
 
 
-def _prompt_completion_map(row: Row, answer: str) -> str:
-    # If the answer is a class name, `label` holds the class id. It must not be read as a flag that drops rows.
-    label = _first_filled(row, ("label",)) if answer.lower() in _CLASS_COLUMNS else ""
-    ignored = f",ignore={label}" if label else ""
-    prompt = _first_filled(row, _PROMPT_COLUMNS) or _PLACEHOLDER
-    if isinstance(row.get(prompt), str) and answer in row:
-        layout = ColumnMap().with_companions({prompt: "prompt", answer: "completion"}, row)
-        context = find_unseen_context(row, layout, f"{row[prompt]}\n{row[answer]}")
-        if context:
-            map_option = _map(f"completion={answer}{ignored}")
-            prompt_option = propose_prompt(row, layout, context, answer=row[answer])
-            return f"{map_option} {prompt_option}"
-    return _map(f"prompt={prompt},completion={answer}{ignored}")
-
-
-def _map(text: str) -> str:
-    return f"--map {shlex.quote(text)}"
+def _explain_skipped(column: str) -> str:
+    return escape_controls(
+        f"has the column {column}, which would not be trained on; if the rows have a prompt and an answer, add --map "
+        f"prompt=COLUMN,completion=COLUMN; if they are single messages, {_TURNS_ADVICE}; and if the column is not "
+        f"needed, add --map ignore={column}"
+    )
 
 
 def _first_filled(row: Row, names: Iterable[str]) -> str:
     """Try `names` in order, and return the first column that holds text, a number or messages, or else ""."""
-    column_by_lower_name = by_lower_name(row)
-    for name in names:
-        if name not in column_by_lower_name:
-            continue
-        cell = row[column_by_lower_name[name]]
+    for column in filter(None, map(by_lower_name(row).get, names)):
+        cell = row[column]
         if not is_empty(cell) and (isinstance(cell, str | int | float) or as_message_list(cell)):
-            return column_by_lower_name[name]
+            return column
     return ""

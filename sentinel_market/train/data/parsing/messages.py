@@ -252,15 +252,10 @@ def with_reasoning(answer: Message, reasoning: str, key: str) -> Message:
     return replace(answer, reasoning=reasoning, reasoning_key=key)
 
 
-def list_roles(cell: Any) -> list[str]:
-    """Return the canonical role of each message in a cell, with "" for an unknown role."""
-    return [ROLES.get(get_role(message), "") for message in as_message_list(cell) or []]
-
-
 def last_role(cell: Any) -> str:
     """Return the canonical role of a cell's last message, or ""."""
-    roles = list_roles(cell)
-    return roles[-1] if roles else ""
+    messages = as_message_list(cell)
+    return ROLES.get(get_role(messages[-1]), "") if messages else ""
 
 
 def read_tools(cell: Any) -> tuple[dict[str, Any], ...]:

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from sentinel_market.train.data.cache import TokenCache
 from sentinel_market.train.data.errors import DropRowError, RefuseDataError
-from sentinel_market.train.data.loading.files import BrokenLine, Row
+from sentinel_market.train.data.loading.rows import BrokenLine, Row
 from sentinel_market.train.data.parsing.examples import ChatExample, Example, TextExample, TokenizedExample
 from sentinel_market.train.data.parsing.messages import Message
 from sentinel_market.train.data.tokenization.chat_template import KNOWN_END_TOKENS, ChatTemplate, strip_end_tokens

@@ -14,13 +14,18 @@ from typing import Final
 
 from blake3 import blake3
 
-from sentinel_market.train.data.errors import ColumnsError, DropRowError, ExcludeRowError, NoDataError, RefuseDataError
-from sentinel_market.train.data.loading.files import BrokenLine, LineCounter, Row
+from sentinel_market.train.data.errors import DropRowError, ExcludeRowError, NoDataError, RefuseDataError
+from sentinel_market.train.data.loading.rows import CLASS_LOST, NULLS_LOST, BrokenLine, LineCounter, Row, TypedRow
 from sentinel_market.train.data.loading.sources import DataFile, Split
-from sentinel_market.train.data.parsing.cells import is_empty, list_columns
+from sentinel_market.train.data.parsing.cells import as_message_list, is_empty, list_columns
 from sentinel_market.train.data.parsing.columns import ColumnMap, Layout, find_text_columns, flatten_openai_input
 from sentinel_market.train.data.parsing.examples import RowReader, TextExample
-from sentinel_market.train.data.parsing.map_hints import explain_ambiguous_row, make_columns_error
+from sentinel_market.train.data.parsing.map_hints import (
+    explain_ambiguous_row,
+    explain_skipped_answers,
+    explain_wrapped_rows,
+    make_columns_error,
+)
 from sentinel_market.train.data.report import DataReport
 from sentinel_market.train.data.tokenization.documents import DocumentGroup
 from sentinel_market.train.data.tokenization.encoder import Encoder
@@ -104,7 +109,8 @@ def _read_files(
     name: str, files: Sequence[DataFile], *, column_map: ColumnMap, encoder: Encoder, report: DataReport
 ) -> Generator[EncodedRow]:
     """Like `encode_files`, but leave the texts pending."""
-    num_rows = num_texts = num_plain_texts = 0
+    kinds: set[bool] = set()  # This has `is_text` of each row so far.
+    num_plain_texts = 0
     left_out: list[NoDataError] = []
     own_report = DataReport()
     lines = LineCounter()
@@ -115,16 +121,12 @@ def _read_files(
             left_out.append(NoDataError(f"{file.name} is a text file next to tables of examples"))
             continue
         file_report = DataReport(files=1)
-        rows_before = num_rows
-        texts_before = num_texts
         counted_file = replace(file, rows=lines.count(file.rows, is_plain_file=file.is_plain_file))
         try:
             for row in _encode_file(counted_file, column_map, encoder, report=file_report):
-                num_rows += 1
-                if row.is_text:
-                    num_texts += 1
-                    if not row.group.documents[0].is_chat:
-                        num_plain_texts += 1
+                kinds.add(row.is_text)
+                if row.is_text and not row.group.documents[0].is_chat:
+                    num_plain_texts += 1
                 yield row
         except NoDataError as error:
             left_out.append(error)
@@ -135,23 +137,20 @@ def _read_files(
             own_report.left_out.append(f"the rest of {name} is not needed")
             break
         own_report.add(file_report)
-        rows_in_file = num_rows - rows_before
-        has_only_texts = rows_in_file > 0 and rows_in_file == num_texts - texts_before
-        if not file.is_plain_file and not has_only_texts:
+        has_no_usable_row = not file_report.used_columns
+        if not file.is_plain_file and (False in kinds or has_no_usable_row):
             has_examples = True
     else:
         if not any(file.is_sample for file in files):  # The source has been read to its end.
             lines.require_few_broken()
-    if not num_rows and own_report.dropped:
+    if not kinds and own_report.dropped:
         reasons = (reason for reason, _ in own_report.drops_by_count() if reason != _EMPTY_ROW)
         reason = next(reasons, _EMPTY_ROW)
         way_out = own_report.ways_out.get(reason, "correct the rows")
         raise NoDataError(f"no row of {name} can be used: {reason}; {way_out}")
-    if not num_rows:
-        # Prefer a ColumnsError, because its advice helps more than an error about a stray file such as a picture.
-        columns_errors = [error for error in left_out if isinstance(error, ColumnsError)]
-        raise columns_errors[0] if columns_errors else left_out[0]
-    if num_plain_texts and num_texts < num_rows:
+    if not kinds:
+        raise left_out[0]  # Tables come first, and their errors help more than one about a stray picture.
+    if num_plain_texts and False in kinds:
         own_report.notes["plain text is trained on in full, alongside the examples in the other rows"] = num_plain_texts
     own_report.left_out += map(str, left_out)
     report.add(own_report)
@@ -170,6 +169,8 @@ def _encode_file(
     if column_map.is_optional and column_map.main.keys().isdisjoint(first_columns):
         column_map = replace(column_map, main={})
     column_map = replace(column_map, text_columns=find_text_columns(first_rows))
+    if not (column_map.main or column_map.is_known) and (problem := explain_skipped_answers(first_rows, column_map)):
+        raise ConfigError(f"{file.name} {problem}")  # Cells are weaker evidence than names, so no file is skipped.
     all_rows = chain(first_rows, file_rows)
     for number, file_row in enumerate(all_rows, 1):
         if number > _MAX_UNKNOWN_ROWS and not has_layout:
@@ -193,17 +194,21 @@ def _encode_file(
         first_row = first_row or row
         layout = column_map.get_layout(row)
         problem = "" if column_map.main else explain_ambiguous_row(row, layout)
+        if len(first_rows) == 1 and file.path:
+            problem = problem or explain_wrapped_rows(row, layout)
         if problem:
             if has_layout:  # Earlier rows may have been yielded, so it is too late to skip the file.
                 raise ConfigError(f"{location} {problem}")
             report.rows += sum(1 for _ in islice(all_rows, _MAX_UNKNOWN_ROWS))  # These rows are lost too.
-            raise ColumnsError(f"{file.name} {problem}")
+            raise NoDataError(f"{file.name} {problem}")
         if not layout:
             report.drop("it lacks the columns of an example", location, way_out=_advise_on_columns(row))
             continue
         has_layout = True
         try:
             encoded = _encode_row(row, layout, column_map, location=location, encoder=encoder, report=report)
+            if isinstance(file_row, TypedRow):
+                _check_types(file_row, layout, column_map, report=report)
             row_digest = blake3(repr(full_row).encode()).digest()
             group = replace(encoded.group, row_digest=row_digest)
         except ExcludeRowError as error:
@@ -222,9 +227,22 @@ def _encode_file(
         for template in column_map.templates:
             report.notes.update(f"{{{name}}} is empty in {template.flag}" for name in template.find_empty(full_row))
     if template_problem and not first_row:
-        raise ColumnsError(escape_controls(template_problem))
+        raise NoDataError(escape_controls(template_problem))
     if not has_layout:
         raise make_columns_error(file.name, first_row, column_map)
+
+
+def _check_types(row: TypedRow, layout: Layout, column_map: ColumnMap, *, report: DataReport) -> None:
+    """Note what a container may have changed in the text of an example. Raises RefuseDataError for a lost class."""
+    for column, change in sorted(row.changes):
+        is_text = layout.get(column) in ("prompt", "input", "completion", "messages")
+        if is_text or any(column in template.get_columns(row) for template in column_map.templates):
+            if change == CLASS_LOST:
+                raise RefuseDataError(
+                    f"has in its column {column} {change}; pass features to `map`, or let its function return a string"
+                )
+            if change != NULLS_LOST or not as_message_list(row[column]):
+                report.notes[f"the column {column} has {change}; JSONL keeps the original text"] += 1
 
 
 def _advise_on_columns(row: Row) -> str:

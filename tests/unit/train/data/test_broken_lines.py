@@ -89,5 +89,5 @@ def test_a_file_whose_first_line_is_broken_is_still_streamed(monkeypatch: pytest
 def test_a_json_array_with_a_bad_byte_is_refused_with_its_line() -> None:
     rows = 9 * [JSON_LINE.strip()]
     content = b"[\n" + b",\n".join([*rows, b'{"text": "caf\xe9"}', *rows]) + b"\n]"
-    with pytest.raises(ConfigError, match=r"line 11 of a\.json has invalid UTF-8"):
+    with pytest.raises(ConfigError, match=r"line 11 of a\.json is not UTF-8"):
         list(read_rows(Path(write("a.json", content))))

@@ -17,14 +17,9 @@ def read_first(rows: list[Any], **settings: Any) -> str:
     return marked_texts(prepare_rows(rows, validation=0, **settings).corpus.train, get_tokenizer("smollm2"))[0]
 
 
-def follow_advice(rows: list[Any]) -> str:
-    (template,) = re.findall("--prompt '(.*?)'", get_refusal(rows))
-    return read_first(rows, prompt=template)
-
-
-def test_the_advice_adds_a_story_whatever_its_column_is_called() -> None:
-    assert "ignore=Body" in get_refusal(STORIES)
-    assert "How many?\nAda has 0 pens" in follow_advice(STORIES)
+def test_a_story_must_be_in_the_prompt_whatever_its_column_is_called() -> None:
+    assert re.search("has text in Body .*--prompt .*ignore=Body", get_refusal(STORIES))
+    assert "How many?\nAda has 0 pens" in read_first(STORIES, prompt=r"{prompt}\n{Body}")
 
 
 @pytest.mark.parametrize(
@@ -42,22 +37,15 @@ def test_other_columns_stay_out_of_the_prompt(rows: list[Any], settings: dict[st
 
 def test_an_exam_is_not_taken_without_its_choices() -> None:
     refusal = get_refusal([{"prompt": "q", "A": "q", "B": "y", "completion": "B"}])
-    assert re.search(r"--prompt '\{prompt\}\\nA\. \{A\}.*ignore=A\+B", refusal)
+    assert re.search(r"has text in A, B .*--prompt .*ignore=A\+B", refusal)
 
 
 @pytest.mark.parametrize("choices", [["9", "3", "11"], [9, 3], "['9', '3']"])
-@pytest.mark.parametrize("answer", [1, "1", "B"])
-def test_the_advice_labels_the_right_choice_with_the_answer(choices: Any, answer: Any) -> None:
-    assert f"\n{answer}. 3\n" in follow_advice(
-        [{"prompt": "Which is 2 + 1?", "choices": choices, "completion": answer}]
-    )
-
-
-@pytest.mark.parametrize("answer", ["3", "11"])
-def test_choices_get_no_labels_if_the_answer_is_one_of_them(answer: str) -> None:
-    assert "q\n9\n3\n11<|im_end|>" in follow_advice(
-        [{"prompt": "q", "choices": ["9", "3", "11"], "completion": answer}]
-    )
+@pytest.mark.parametrize(("form", "label"), [("0", "1"), ("A", "B")])
+def test_a_list_of_choices_must_be_in_the_prompt(choices: Any, form: str, label: str) -> None:
+    rows = [{"prompt": "Which is 2 + 1?", "choices": choices, "completion": label}]
+    assert "has text in choices" in get_refusal(rows)
+    assert f"\n{label}. 3" in read_first(rows, prompt=f"{{prompt}}\n{{choices:{form}}}")
 
 
 def test_an_input_is_not_appended_to_a_formatted_prompt() -> None:

@@ -218,13 +218,11 @@ def test_a_chat_with_nothing_to_learn_is_dropped() -> None:
     ],
     ids=["TRL", "system", "Alpaca", "whole chats", "ShareGPT", "OpenAI", "texts"],
 )
-def test_preference_data_is_recognised_and_its_advice_teaches_the_chosen_answer(
+def test_preference_data_is_recognised_and_a_map_teaches_the_chosen_answer(
     row: dict[str, Any], mapping: str, wanted: str
 ) -> None:
-    assert "is preference data" in get_refusal([row])
-    advised, prepared = with_advised_map(row)
-    assert advised == mapping
-    assert taught(prepared) == [wanted]
+    assert re.search(f"is preference data .*completion={mapping.rpartition('=')[2]}", get_refusal([row]))
+    assert teach(row, mapping=mapping, validation=0) == [wanted]
 
 
 def test_a_chosen_chat_is_learned_from_where_it_leaves_the_rejected_one() -> None:
@@ -238,39 +236,34 @@ def test_a_chosen_chat_is_learned_from_where_it_leaves_the_rejected_one() -> Non
     assert "masked" in report_text(prepared)
 
 
-def test_chosen_answers_are_not_proposed_without_their_prompt() -> None:
-    assert get_refusal([{"user_query": "q", "chosen": "a", "rejected": "WRONG"}]).endswith(
-        "prompt=COLUMN,completion=chosen"
-    )
-
-
 def test_the_rejected_answers_cannot_be_mapped() -> None:
     row = {"prompt": "q", "chosen": "a", "rejected": "WRONG"}
     assert "completion=rejected" in get_refusal([row], mapping="prompt=prompt,completion=rejected")
 
 
 @pytest.mark.parametrize(
-    ("row", "wanted"),
+    ("row", "mapping", "wanted"),
     [
-        ({"question": "q", "answer": "a", "wrong_answer": "WRONG"}, "U:q$ A:«a$»"),
-        ({"query": "q", "response": "a", "system_prompt": "s"}, "S:s$ U:q$ A:«a$»"),
-        ({"article": "q", "summary": "a"}, "U:q$ A:«a$»"),
-        ({"text": "q", "summary": "a"}, "U:q$ A:«a$»"),
-        ({"prompt": "q", "text": "a"}, "U:q$ A:«a$»"),
-        ({"sentence": "q", "label": "good"}, "U:q$ A:«good$»"),
-        ({"messages": CONTEXT, "answer": "a"}, "U:q$ A:WRONG$ U:r$ A:«a$»"),
-        ({"input": [user("q")], "output": "a", "reasoning": "off"}, "U:q$ A:«a$»"),
+        ({"query": "q", "response": "a", "system_prompt": "s"}, "prompt=query", "S:s$ U:q$ A:«a$»"),
+        ({"article": "q", "summary": "a"}, "prompt=article,completion=summary", "U:q$ A:«a$»"),
+        ({"text": "q", "summary": "a"}, "prompt=text,completion=summary", "U:q$ A:«a$»"),
+        ({"prompt": "q", "text": "a"}, "completion=text", "U:q$ A:«a$»"),
+        ({"sentence": "q", "label": "good"}, "prompt=sentence,completion=label", "U:q$ A:«good$»"),
+        ({"messages": CONTEXT, "answer": "a"}, "completion=answer", "U:q$ A:WRONG$ U:r$ A:«a$»"),
+        ({"chat": [user("q")], "output": "a", "reasoning": "off"}, "prompt=chat", "U:q$ A:«a$»"),
         (
             {
                 "systemInstruction": {"role": "system", "parts": [{"text": "s"}]},
                 "contents": [{"role": "user", "parts": [{"text": "q"}]}, {"role": "model", "parts": [{"text": "a"}]}],
             },
+            "messages=contents",
             "S:s$ U:q$ A:«a$»",
         ),
     ],
 )
-def test_an_advised_map_teaches_the_answer_with_all_that_it_depends_on(row: dict[str, Any], wanted: str) -> None:
-    assert taught(with_advised_map(row)[1]) == [wanted]
+def test_a_map_teaches_the_answer_with_all_that_it_depends_on(row: dict[str, Any], mapping: str, wanted: str) -> None:
+    assert "--map prompt=COLUMN,completion=COLUMN" in get_refusal([row])
+    assert teach(row, mapping=mapping, validation=0) == [wanted]
 
 
 @pytest.mark.parametrize(
@@ -285,7 +278,7 @@ def test_an_advised_map_teaches_the_answer_with_all_that_it_depends_on(row: dict
     ],
 )
 def test_no_answer_is_guessed_from_an_unknown_name(row: dict[str, Any]) -> None:
-    assert re.search(r"name yours in place of COLUMN in --map \S*(completion|messages)=COLUMN(,|$)", get_refusal([row]))
+    assert re.findall(r"--map (\S+)", get_refusal([row, row])) == ["prompt=COLUMN,completion=COLUMN,"]
 
 
 def test_the_context_of_dolly_is_part_of_the_prompt_and_the_rest_is_named() -> None:

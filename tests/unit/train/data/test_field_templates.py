@@ -1,7 +1,6 @@
 """`--prompt` and `--completion`, and the data that is refused until the user says what it means."""
 
 import re
-import shlex
 from typing import Any
 
 import pytest
@@ -25,15 +24,6 @@ ROW = {
 
 def teach_all(*rows: Any, **settings: Any) -> list[str]:
     return teach(*rows, validation=0, **settings)
-
-
-def follow_advice(row: dict[str, Any], **settings: Any) -> list[str]:
-    """Train with the first options that the refusal proposes."""
-    advice = re.search(r"--(map|prompt) .*?(?=, or |$)", get_refusal([row], **settings))
-    assert advice
-    words = shlex.split(advice[0])
-    names = {"--map": "mapping", "--prompt": "prompt", "--completion": "completion"}
-    return teach_all(row, **settings | dict(zip(map(names.__getitem__, words[::2]), words[1::2], strict=True)))
 
 
 @pytest.mark.parametrize(
@@ -70,7 +60,7 @@ def test_the_other_field_comes_from_the_map_or_from_its_usual_name() -> None:
     row = {"question": "q", "answer": "a", "solution": "b"}
     assert teach_all(row, completion="{solution} {answer}") == ["U:q$ A:«b a$»"]
     assert teach_all(row, prompt="{question}?", mapping="completion=solution") == ["U:q?$ A:«b$»"]
-    assert "--completion" in get_refusal([row], prompt="{question}?")
+    assert "completion=COLUMN" in get_refusal([row], prompt="{question}?")
 
 
 @pytest.mark.parametrize(
@@ -101,17 +91,17 @@ def test_rows_that_lack_a_value_are_counted() -> None:
 
 @pytest.mark.parametrize("mapping", ["", "prompt=question,completion=answer"])
 @pytest.mark.parametrize(
-    ("others", "text"),
+    ("others", "columns"),
     [
-        ({"A": "x", "B": "y"}, "A. x\nB. y"),
-        ({"option_a": "x", "option_b": 2}, "A. x\nB. 2"),
-        ({"choices": ["x", "y"]}, "A. x\nB. y\nAnswer with only the label of the right choice."),
-        ({"passage": "p", "id": 1}, "p"),
-        ({"input": "i"}, "i"),
+        ({"A": "x", "B": "y"}, "A, B"),
+        ({"option_a": "x", "option_b": 2}, "option_a, option_b"),
+        ({"choices": ["x", "y"]}, "choices"),
+        ({"passage": "p", "id": 1}, "passage"),
+        ({"input": "i"}, "input"),
     ],
 )
-def test_the_advice_has_all_that_the_answer_depends_on(others: dict[str, Any], text: str, mapping: str) -> None:
-    assert follow_advice({"question": "q", **others, "answer": "B"}, mapping=mapping) == [f"U:q\n{text}$ A:«B$»"]
+def test_the_refusal_names_all_that_the_answer_depends_on(others: dict[str, Any], columns: str, mapping: str) -> None:
+    assert f"has text in {columns} that" in get_refusal([{"question": "q", **others, "answer": "B"}], mapping=mapping)
 
 
 @pytest.mark.parametrize(

@@ -197,7 +197,7 @@ def test_an_unreadable_stream_is_named_without_being_read_to_its_end(monkeypatch
     monkeypatch.setattr("sentinel_market.train.data.tokenization.rows._MAX_UNKNOWN_ROWS", 30)
     with pytest.raises(ConfigError, match=r"IterableDataset at index 1 .*the link is down"):
         run([make_rows("a", 9), failing_stream(make_rows("b", 9))])
-    with pytest.raises(ConfigError, match="--map text=body"):
+    with pytest.raises(ConfigError, match="it has: body"):
         run(failing_stream(make_rows("b", 40, column="body")))
 
 
@@ -230,7 +230,7 @@ def test_zstd_is_read_across_frames_and_a_cut_file_is_refused() -> None:
     first, second = zstd(jsonl(rows[:10])), zstd(jsonl(rows[10:]))
     assert list(read_rows(Path(write("a.jsonl.zst", first + second)))) == rows
     for length in range(1, len(second)):
-        with pytest.raises(ConfigError, match=r"cut\.jsonl\.zst is a damaged zstd file"):
+        with pytest.raises(ConfigError, match=r"cut\.jsonl\.zst is a damaged .zst file"):
             list(read_rows(Path(write("cut.jsonl.zst", first + second[:length]))))
 
 

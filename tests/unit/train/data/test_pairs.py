@@ -1,6 +1,6 @@
 """Preference pairs and prompts without answers are refused, with advice that works."""
 
-import shlex
+import re
 from typing import Any
 
 import pytest
@@ -63,8 +63,10 @@ FORMATS: dict[str, tuple[dict[str, Any], str]] = {
 def test_pairs_are_refused_with_the_map_that_trains_on_the_chosen_answers(row: dict[str, Any], prompt: str) -> None:
     refusal = get_refusal([row])
     assert "TRL's DPOTrainer, see docs/trl.md" in refusal
-    flag, mapping = shlex.split(refusal.rpartition("try ")[2])
-    assert flag == "--map"
+    pair, whole_chats = re.findall(r"--map (\S*\w)", refusal)
+    has_whole_chats = isinstance(row.get("chosen"), list) and user("q") in row["chosen"]
+    prompt_column = next(column for column in row if column != "system")
+    mapping = whole_chats if has_whole_chats else pair.replace("COLUMN", prompt_column)
     assert teach(row, mapping=mapping) == f"{prompt}A:«good$»"
 
 

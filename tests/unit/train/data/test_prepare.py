@@ -107,25 +107,25 @@ def test_every_format_gives_the_same_examples(name: str) -> None:
 
 
 REFUSED = {
-    "cat.jpg": (JPEG, "{} is not UTF-8 text (line 1); use plain text, JSONL or CSV in UTF-8, or Parquet"),
+    "cat.jpg": (JPEG, "line 1 of {} has NUL bytes, as a binary file does"),
     "a.pdf": ("%PDF-1.4", "{} is a PDF or RTF document"),
-    "nul.txt": ("a\0b", "{} is not UTF-8 text (line 1)"),
-    "latin.txt": (b"a\ncaf\xe9", "{} is not UTF-8 text (line 2)"),
+    "nul.txt": ("a\0b", "line 1 of {} has NUL bytes"),
+    "latin.txt": (b"a\ncaf\xe9", "line 2 of {} is not UTF-8"),
     "empty.jsonl": ("", "{} is empty; put your texts or examples in it"),
     "blank.txt": (" \n", "{} is empty; put your texts or examples in it"),
-    "head.csv": ("text\n", "{} has no rows; put your texts or examples in it"),
-    "cut.gz": (gzip.compress(b"text")[:-5], "{} is a damaged gzip file; copy or download it again"),
-    "cut.parquet": (parquet(ROWS)[:-5], "{} is not a complete Parquet file; copy or download it again"),
+    "head.csv": ("text\n", "{} is empty; put your texts or examples in it"),
+    "cut.gz": (gzip.compress(b"text")[:-5], "{} is a damaged .gz file; copy or download it again"),
+    "cut.parquet": (parquet(ROWS)[:-5], "{} is not a complete Parquet or Arrow file; copy or download it again"),
     "open.jsonl": ('{}\n{"text": "a"\n{}', "line 2 of {} is not valid JSON; correct or remove it"),
     "array.json": ("[\n{},\n{x}]", "line 3 of {} is not valid JSON; correct or remove it"),
     "deep.json": ("[" * 100_000, "line 1 of {} is not valid JSON; correct or remove it"),
     "comma.csv": (
         "text\na,b",
-        "line 2 of {} has 2 cells, but the first line has 1; put cells that contain ',' in double quotes",
+        "line 2 of {} does not fit the header in line 1; its cells are ['a', 'b']",
     ),
     "quote.csv": (
         'text\n"a\nb',
-        '{} has a misplaced " in or before line 3; quote the whole cell and write "" inside it',
+        'line 2 of {} seems to have a stray ", whose cell reaches to line 3; quote the whole cell',
     ),
     "twice.csv": ("text,text\na,b", "{} has the column 'text' twice; rename or remove one of them"),
     "lfs.txt": (
@@ -138,17 +138,20 @@ REFUSED = {
     ),
     "stray.tsv": (
         'prompt\tcompletion\na\t"b\nc\td\te"\n',
-        '{} has a misplaced " in or before line 3; quote the whole cell and write "" inside it',
+        'line 2 of {} seems to have a stray ", whose cell reaches to line 3; quote the whole cell',
     ),
     "null.jsonl": ('{"text": null}', "no row of {} can be used: all its cells are empty; correct the rows"),
     "one.jsonl": (
         jsonl(ROWS[:1] * 5),
         "{} is too small",
     ),
-    "body.csv": ("n,my body\n1,a", "{} matches no known dataset format (it has: n, my body); try --map 'text=my body'"),
+    "body.csv": (
+        "n,my body\n1,a",
+        "{} matches no known dataset format (it has: n, my body); name the columns with --map",
+    ),
     "talk.jsonl": (
         jsonl([{"talk": chat("q", "a")}]),
-        "{} matches no known dataset format (it has: talk); try --map messages=talk",
+        "{} matches no known dataset format (it has: talk); name the columns with --map",
     ),
 }
 
@@ -159,13 +162,13 @@ def test_a_file_that_cannot_be_used(name: str) -> None:
     assert refusal(write(name, content)).startswith(sentence.format(name))
 
 
-def test_unknown_columns_get_a_mapping_that_works() -> None:
+def test_unknown_columns_are_listed_and_can_be_mapped() -> None:
     write("d/README.md", "About the data")
-    write("d/a.jsonl", jsonl({"topic": "x", "answer": a, "question": q} for q, a in PAIRS))
-    mapping = "prompt=question,completion=answer"
-    advice = f"(it has: topic, answer, question); try --map {mapping}"
-    assert refusal("d") == f"d/a.jsonl matches no known dataset format {advice}"
-    assert refusal("d", mapping="text=body") == f"d/a.jsonl has no column body {advice}"
+    write("d/a.jsonl", jsonl({"topic": "x", "reply": a, "question": q} for q, a in PAIRS))
+    mapping = "prompt=question,completion=reply"
+    advice = "(it has: topic, reply, question); name the columns with --map"
+    assert refusal("d").startswith(f"d/a.jsonl matches no known dataset format {advice}")
+    assert refusal("d", mapping="text=body").startswith(f"d/a.jsonl has no column body {advice}")
     assert documents(run("d", mapping=mapping)) == expected(PAIRS)
 
 
@@ -213,7 +216,7 @@ def test_a_bad_row_is_dropped_with_its_reason(row: Any, reason: str) -> None:
 
 
 def test_null_cells_of_tables() -> None:
-    for name in write("a.csv", CSV + "q,\nq\n"), write("a.parquet", parquet(ROWS + [pair("q", None)] * 2)):
+    for name in write("a.csv", CSV + "q,\nq,\n"), write("a.parquet", parquet(ROWS + [pair("q", None)] * 2)):
         assert report_text(run(name)).endswith(f"Dropped row 4 of {name} and 1 more: the column completion is empty.")
 
 
@@ -229,7 +232,7 @@ def test_shards_in_a_folder_or_by_pattern() -> None:
     assert "Left out: d/README.md only describes the data" in report_text(prepared)
     assert "Left out: d/cat.jpg" in report_text(prepared)
     write("d/deep/part-3.parquet", "PAR1")
-    assert refusal("d").startswith("d/deep/part-3.parquet is not a complete Parquet file")
+    assert refusal("d").startswith("d/deep/part-3.parquet is not a complete Parquet or Arrow file")
 
 
 def test_a_mistyped_path_is_not_taken_to_the_hub() -> None:

@@ -197,7 +197,7 @@ def test_every_file_of_a_folder_is_used_or_named() -> None:
 def test_a_shard_with_one_bad_byte_is_not_left_out() -> None:
     write("d/a.jsonl", jsonl(rows_about("a")))
     write("d/b.jsonl", jsonl(rows_about("b")).encode() + b'{"text": "caf\xe9"}')
-    with pytest.raises(ConfigError, match=r"d/b.jsonl is not UTF-8 text \(line 4\)"):
+    with pytest.raises(ConfigError, match=r"line 4 of d/b\.jsonl is not UTF-8"):
         run("d")
 
 
@@ -259,7 +259,7 @@ def test_arrays_in_a_list_are_read() -> None:
 @pytest.mark.parametrize(
     ("data", "sentence"),
     [
-        ([], "the list has no rows"),
+        ([], "the list is empty"),
         ([OTHER_ROW, 5], "row 2 of the list is a int"),
         ({"text": ["a", "b"]}, "the dict cannot be read as data"),
         (iter([OTHER_ROW]), "cannot be read as data"),
@@ -279,11 +279,8 @@ def test_a_table_in_memory_gives_the_corpus_of_its_rows() -> None:
     assert len(run([frame, table], validation=0).report.sources) == 2
 
 
-def test_the_advice_for_a_table_that_arrow_refuses_works() -> None:
-    frame = pandas.DataFrame({"text": ["one", "two"], "id": [1, "b"]})
-    with pytest.raises(ConfigError, match=r"to_dict\('records'\)"):
-        run(frame)
-    assert run(frame.to_dict("records")).report.rows == 2
+def test_a_data_frame_may_have_a_column_of_mixed_types() -> None:
+    assert run(pandas.DataFrame({"text": ["one", "two"], "id": [1, "b"]})).report.rows == 2
 
 
 @pytest.mark.parametrize("name", ["train.bin", "train.npy"])
@@ -296,10 +293,10 @@ def test_the_advice_for_a_file_of_token_ids_works(name: str) -> None:
 
 
 @pytest.mark.parametrize("column", ["content", "raw_content", "code", "document"])
-def test_the_usual_columns_of_corpora_work_or_get_a_map_that_does(column: str) -> None:
+def test_the_usual_columns_of_corpora_work_or_can_be_mapped(column: str) -> None:
     rows = [{"path": f"src/{name}.py", "lang": "Python", column: f"#{name}"} for name in "ab"]
     mapping = f"text={column}" if "content" not in column else ""
     if mapping:
-        with pytest.raises(ConfigError, match=f"--map {mapping}$"):
+        with pytest.raises(ConfigError, match=rf"\(it has: path, lang, {column}\).*text="):
             run(rows)
     assert run(rows, mapping=mapping).corpus.digest == run([{"text": row[column]} for row in rows]).corpus.digest

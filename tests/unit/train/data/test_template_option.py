@@ -1,8 +1,6 @@
 """`--chat-template`, and text that must reach the model as it was written."""
 
 import copy
-import re
-import shlex
 from typing import Any
 
 import pytest
@@ -112,19 +110,21 @@ def test_text_is_not_changed(row: dict[str, Any], text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("row", "answer"),
+    ("row", "mapping"),
     [
-        ({"text": "Where is it?", "category": "arrival", "agent": "Ann"}, "arrival"),
-        ({"text": "Where is it?", "label": 3, "label_text": "arrival"}, "arrival"),
-        ({"sentence": "Where is it?", "Intent": "arrival"}, "arrival"),
+        ({"text": "Where is it?", "category": "arrival", "agent": "Ann"}, "prompt=text,completion=category"),
+        (
+            {"text": "Where is it?", "label": 3, "label_text": "arrival"},
+            "prompt=text,completion=label_text,ignore=label",
+        ),
+        ({"sentence": "Where is it?", "Intent": "arrival"}, "prompt=sentence,completion=Intent"),
     ],
 )
-def test_a_table_of_texts_with_answers_gets_a_map_that_works(row: dict[str, Any], answer: str) -> None:
+def test_a_table_of_texts_with_answers_needs_a_map(row: dict[str, Any], mapping: str) -> None:
     tokenizer = tokenizer_with("none")
-    with pytest.raises(ConfigError) as caught:
+    with pytest.raises(ConfigError, match="--map prompt=COLUMN,completion=COLUMN"):
         run([row], tokenizer)
-    (mapping,) = shlex.split(re.split("--map ", str(caught.value))[-1])
-    assert taught([row], tokenizer, mapping=mapping) == [f"Where is it?«{answer}<|im_end|>»"]
+    assert taught([row], tokenizer, mapping=mapping) == ["Where is it?«arrival<|im_end|>»"]
 
 
 @pytest.mark.parametrize("others", [{"id": 1, "url": "a.example"}, {"page_title": "b"}, {"category": "Sports"}])
