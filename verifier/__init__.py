@@ -26,7 +26,7 @@ With `--audit all`, a false output never enters the model, and leads to a slash 
 1. `rounds.follower` computes each replica's steps beside its workers, and the record waits for the comparison.
 2. `rounds.tracker` refuses a replica with a false tensor, and puts the verifier's own update in place of a false one.
 3. `audits.proven` excuses an account's first false update. Otherwise it settles the account's proven pay, and then
-   lets `court.reporter` publish the report. From there, the way is that of step 5 at the end.
+   lets `court.reporter` publish the report. A judge and the court then act as in the last two steps below.
 
 With `--audit sample`, a false activation or gradient leads to a slash in this order:
 

@@ -143,7 +143,7 @@ def watch(context: CommandContext, *, number: int, key: str, once: bool, network
     """Follow a job's progress and audits until it is settled, and then reclaim the unspent budget.
 
     Only the job's participants can read its progress. With --json, each update is printed as one line.
-    It exits with code 4 unless the job is a success.
+    Without --once, it exits with code 4 unless the job is a success.
     """
     if network is not None:
         use_join_line(context, network)

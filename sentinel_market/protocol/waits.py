@@ -161,17 +161,17 @@ def describe_wait(
         return _describe_acceptance(job, verifier, contact_seconds)
     if job.is_closed:
         return f"The job is closed. It ends with its last record, or {_within(job.ends_at - job.time)}."
-    is_staffed = min(workers_by_stage(job)) >= min_replicas
+    has_workers = is_staffed(job, min_replicas)
     # The verifier is shown as absent after half a contact period, so that users are warned before workers leave.
     is_absent = verifier is None or verifier.status.state == "refused" or 2 * verifier.age > contact_seconds
-    if is_absent and (is_staffed or verifier_silence(job, statuses) > contact_seconds):
+    if is_absent and (has_workers or verifier_silence(job, statuses) > contact_seconds):
         return _describe_absence(job, verifier, timeout=verifier_timeout_seconds(round_seconds, contact_seconds))
     if awaits_submitter(job, statuses, contact_seconds):
         return (
             f"Waiting for the submitter's data. Keep `sentinel job watch {job.number}` running on the machine that "
             "posted the job. Otherwise its workers leave, and it closes within a day after that."
         )
-    if verifier is None or not is_staffed:
+    if verifier is None or not has_workers:
         return _describe_vacancy(job, statuses, min_replicas)
     if verifier.status.state != "working":
         return _describe_unready(verifier)
@@ -248,6 +248,11 @@ def workers_by_stage(job: Job) -> list[int]:
     """Return how many slots of each pipeline stage are held. The smallest count is the number of complete replicas."""
     counts = Counter(holder.slot % job.terms.stages for holder in job.holders)
     return [counts[stage] for stage in range(job.terms.stages)]
+
+
+def is_staffed(job: Job, min_replicas: int = 1) -> bool:
+    """Return whether steps can start: the job is open, and each pipeline stage has `min_replicas` workers."""
+    return not job.is_closed and min(workers_by_stage(job)) >= min_replicas
 
 
 def count_missing_workers(job: Job, num_replicas: int) -> int:

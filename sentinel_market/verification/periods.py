@@ -166,13 +166,14 @@ def find_turned_away(
     struck: Collection[str] = (),
     barred: Collection[str] = (),
 ) -> set[LeaseId]:
-    """Return the new leases that must leave: those of struck accounts, and of new ones while too many periods are open.
+    """Return the newcomers to turn away.
 
-    Each open period keeps an update and its weights on the verifier's disk, so the number of periods needs a bound.
+    We refuse an account that is struck out or barred. We also refuse new accounts while the verifier's disk holds its
+    maximum of pay periods, because each open period keeps an update and its weights there.
 
     Args:
         struck: The accounts whose strikes await a replay. Each keeps an update too.
-        barred: The struck accounts that their replays have blamed.
+        barred: The accounts that a replay has blamed after a strike-out, or for a false report of NaN.
     """
     is_full = len({*periods, *struck}) >= OPEN_PERIODS_PER_SLOT * len(job.slots)
     new_leases = [lease for lease in job.holders.values() if not lease.earned and not plan.find_replica(lease.id)]

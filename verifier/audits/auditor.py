@@ -193,15 +193,15 @@ class Auditor:
 
     def list_kept_updates(self) -> set[str]:
         """Return the digests of the updates whose inputs must stay on the disk."""
-        return {update.digest for update in (*self._periods.list_kept_updates(), *self._list_flagged())}
+        return {update.digest for update in (*self._periods.list_kept_updates(), *self._list_in_use())}
 
-    def _list_flagged(self) -> list[RecordedUpdate]:
+    def _list_in_use(self) -> list[RecordedUpdate]:
         """Return the updates that are kept for a replay, besides those of the `PeriodStore`."""
         return [*self._damage.suspects, *(replay.audit.update for replay in self._replays.values())]
 
     def is_idle(self, job: Job) -> bool:
         """Return whether nothing is left to replay or to settle, until a record or the passing of time changes that."""
-        self._periods.burn_forfeited(self._list_flagged())
+        self._periods.burn_forfeited(self._list_in_use())
         return not self._has_audits(job) and not self._periods.list_settlements()
 
     def delete_if_settled(self, job: Job) -> None:
@@ -355,8 +355,8 @@ class Auditor:
 
         strike_out = self._find_strike_out(audit.update)
         has_true_tensors = all(failed.is_update for failed in result.failures)
-        if strike_out is not None and strike_out.trigger is Trigger.FOLLOW_UP and has_true_tensors:
-            self._periods.bar(strike_out.account)  # Its inputs were true, and so its report of NaN was false.
+        if strike_out is not None and strike_out.is_nan_provable and has_true_tensors:
+            self._periods.bar(strike_out.account)
         self._periods.remove_flags([audit.update])
         if not result.failures:
             self._learn(audit, result.learner)
@@ -419,7 +419,7 @@ class Auditor:
         if not outbox.refusal and not (outbox.is_sent(SEND_ONCE) and outbox.is_sent(REPORTS_LABEL)):
             return
         self._periods.store_waiting_passes()
-        self._periods.burn_forfeited(self._list_flagged())
+        self._periods.burn_forfeited(self._list_in_use())
         settlements = self._periods.list_settlements()
         # The last passes make the job's verdict final, so they wait for the replays that can still change it.
         # A failure never waits, because a slash could meanwhile return the last held pay.

@@ -34,7 +34,7 @@ class StrikeOut(JsonModel):
     """A replica that the verifier has stopped and kept out of the merge. A strike-out is a flag that is never lost.
 
     Attributes:
-        stage, trigger, details, ema: As in `Suspicion`.
+        stage, trigger, details, ema, is_nan_provable: As in `Suspicion`.
     """
 
     update: RecordedUpdate
@@ -42,6 +42,7 @@ class StrikeOut(JsonModel):
     trigger: Trigger
     details: str
     ema: EmaHistory | None
+    is_nan_provable: bool = False
 
     @property
     def account(self) -> str:

@@ -10,7 +10,7 @@ needs no draw and no further replay, and nothing withdraws its pass. The chain a
 """
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -24,7 +24,6 @@ from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.market import NO_UPDATE, Job, Lease, LeaseId
 from sentinel_market.protocol.messages import Finding, Reason
 from sentinel_market.protocol.settlement import MAX_PROVEN_SECONDS, Outcome, Payroll, Position, Settlement
-from sentinel_market.protocol.waits import workers_by_stage
 from sentinel_market.utils.blobs import JsonModel
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.files import exists, write_atomically
@@ -57,17 +56,23 @@ class ProvenPay:
     """Settles the pay of one job whose every update is replayed. Only the loop's thread may use it.
 
     The loop uses it in place of an `Auditor`. The members about replays after a record have nothing to do here.
+
+    Args:
+        can_train: Returns whether steps can go on. Otherwise the verifier soon unloads the job, so all pay is due.
     """
 
     open_periods: Sequence[PayPeriod] = ()
     findings: Mapping[LeaseId, Finding] = MappingProxyType({})
     is_deciding_damage = False
 
-    def __init__(self, session: JobSession, *, reporter: Reporter, merges: MergeLog) -> None:
+    def __init__(
+        self, session: JobSession, *, reporter: Reporter, merges: MergeLog, can_train: Callable[[Job], bool]
+    ) -> None:
         self._session = session
         self._market = session.participant.chain.market
         self._reporter = reporter
         self._merges = merges
+        self._can_train = can_train
         self._reports = HeldReports(session, reporter)
         self._settler = Settler(session.participant, session.feed, merges)
         self._file = find_periods_file(session.participant, session.job_id)
@@ -132,7 +137,8 @@ class ProvenPay:
 
     def find_damage(self, job: Job) -> Reason | None:
         """Return the reason to end the job as damaged, or None. All updates that the loss check has seen are true."""
-        return HARMFUL_STEPS if self._merges.read(job).harmful_rounds >= HARMFUL_ROUNDS else None
+        is_damaged = job.payroll.damaged or self._merges.read(job).harmful_rounds >= HARMFUL_ROUNDS
+        return HARMFUL_STEPS if is_damaged else None
 
     def settle(self, job: Job) -> None:
         """Send the settlements that are due, and the reports that can no longer take proven pay. Call `follow` first.
@@ -194,8 +200,7 @@ class ProvenPay:
     def _is_due(self, position: Position, job: Job) -> bool:
         """Return whether to settle an account's held pay now. Settling after each record would cost more gas."""
         spec = self._session.spec
-        # A verifier unloads a job that cannot train, and then settles nothing.
-        has_stopped = job.has_ended or min(workers_by_stage(job)) < spec.min_replicas
+        has_stopped = job.has_ended or not self._can_train(job)
         has_left = all(lease.worker != position.worker for lease in job.holders.values())
         is_old = job.time >= position.held_since + MAX_PROVEN_SECONDS
         if has_stopped or has_left or is_old or position.worker in self._saved.barred:

@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final
 
 from sentinel_market.node.job.feed import Feed
@@ -44,10 +45,13 @@ class Settler:
         Raises:
             RecoverableError, TransactionRejectedError: Try again later.
         """
-        if not job.payroll.damaged and (is_damaged or self._merges.is_untrained(job)):
+        is_untrained = self._merges.is_untrained(job)
+        if not job.payroll.damaged and (is_damaged or is_untrained):
             account = self._participant.account
             damage = Settlement(number=_DAMAGE_NUMBER, worker=account, steps=0, outcome=Outcome.DAMAGED)
             settlements = [damage, *settlements]
+        if job.recorded_steps == job.terms.steps and not is_untrained:
+            settlements = [_name_last_record(item, job) for item in settlements]
         if not settlements:
             return
         settlements = settlements[:_MAX_SETTLEMENTS]
@@ -66,3 +70,8 @@ class Settler:
         for settlement in settlements:
             work = f"{format_count(settlement.steps, 'step')} of {short_address(settlement.worker)}"
             log.info("Job %d: settled %s as %s.", job.number, work, settlement.outcome.name.lower())
+
+
+def _name_last_record(settlement: Settlement, job: Job) -> Settlement:
+    """Return a settlement of a finished job. Damage that names no record would mean that the job is untrained."""
+    return replace(settlement, first_merged_round=job.rounds) if settlement.outcome is Outcome.DAMAGED else settlement

@@ -10,17 +10,19 @@ from sentinel_market.utils.mapped import Blob
 
 @dataclass(frozen=True, kw_only=True)
 class Suspicion:
-    """Why a replica's steps stay out of the merge, and are replayed after their record.
+    """Why a pipeline was stopped, and must be replayed. Its steps are merged only if that replay comes first.
 
     Attributes:
-        stage: The stage whose worker is dropped, and is not settled before that replay.
+        stage: The stage that is suspected.
         ema: The history of the flagged metric, for the web page.
+        is_nan_provable: Whether the stage has reported NaN or Inf, which is false if all its inputs prove true.
     """
 
     stage: int
     trigger: Trigger
     details: str
     ema: EmaHistory | None = None
+    is_nan_provable: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

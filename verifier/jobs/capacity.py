@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from sentinel_market.protocol.market import Job
-from sentinel_market.protocol.waits import workers_by_stage
+from sentinel_market.protocol.waits import is_staffed
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -36,11 +36,6 @@ class Candidate:
     demand: Resources
     position: tuple[float, int]
     is_training: bool
-
-
-def is_staffed(job: Job, min_replicas: int = 1) -> bool:
-    """Return whether steps can start: the job is open, and each pipeline stage has `min_replicas` workers."""
-    return not job.is_closed and min(workers_by_stage(job)) >= min_replicas
 
 
 def queue_position(job: Job) -> tuple[float, int]:

@@ -29,7 +29,6 @@ from sentinel_market.utils.errors import (
 from sentinel_market.verification.periods import PayPeriod
 from verifier.audits.spool import clear_spool, find_stored_replica
 from verifier.context import JobContext
-from verifier.jobs.capacity import is_staffed
 from verifier.rounds.records import RecordSender
 from verifier.rounds.round import Round
 from verifier.rounds.state import VerifierState
@@ -307,7 +306,7 @@ class JobVerifier:
     def _is_idle(self, current: Round, snapshot: JobSnapshot) -> bool:
         """Return whether a job for which no record is due has had nothing to verify for a while."""
         is_busy = (
-            (is_staffed(snapshot.job, self._session.spec.min_replicas) and not self._state.shards.is_suspended)
+            self._state.shards.can_train(snapshot.job)
             or any(current.drops.find_wait(tracker) for tracker in current.trackers)
             or current.awaits_replays
             or not self._session.is_connected

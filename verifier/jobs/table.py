@@ -31,6 +31,7 @@ from sentinel_market.node.participant import Participant
 from sentinel_market.node.process.job_process import require_working_devices
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.status import RENEWALS_PER_CONTACT_PERIOD, State
+from sentinel_market.protocol.waits import is_staffed
 from sentinel_market.utils.errors import (
     ConfigError,
     DeviceError,
@@ -58,7 +59,7 @@ from verifier.jobs.acceptance import (
     require_room,
     start_job_process,
 )
-from verifier.jobs.capacity import Candidate, choose_jobs, is_staffed, queue_position
+from verifier.jobs.capacity import Candidate, choose_jobs, queue_position
 from verifier.jobs.loop import JobVerifier
 from verifier.jobs.pools import require_proposed_run
 from verifier.rounds.records import send_empty_record

@@ -8,7 +8,7 @@ gives a sample of each counted step's tensors to the EMA check. The watch only n
 import logging
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
@@ -177,7 +177,10 @@ class PipelineWatch:
     def suspect_inputs(self, stage: int) -> None:
         """Have the steps replayed that a stage says it cannot apply. A neighbour's false tensor may be the cause."""
         if self.suspicion is None:
-            self._suspect(stage, Reason(cause=Cause.NO_UPDATE), Trigger.FOLLOW_UP, "it has reported NaN or Inf")
+            reason = Reason(cause=Cause.NO_UPDATE)
+            suspicion = self._suspect(stage, reason, Trigger.FOLLOW_UP, "it has reported NaN or Inf")
+            # The stage may have counted more steps than a new feed has, and those are not replayed.
+            self.suspicion = replace(suspicion, is_nan_provable=not self._start.has_lost_feed)
 
     def find_malformed_input(self, stage: int) -> tuple[int, Reason] | None:
         """Read the tensors that a stage has received in the step under way. Return the sender of a malformed one."""
@@ -356,12 +359,13 @@ class PipelineWatch:
 
     def _suspect(
         self, stage: int, reason: Reason, trigger: Trigger, details: str = "", *, ema: EmaHistory | None = None
-    ) -> None:
+    ) -> Suspicion:
         self.suspicion = Suspicion(stage=stage, trigger=trigger, details=details or reason.describe(), ema=ema)
         self.offences.setdefault(stage, reason)
         number, worker = self._session.snapshot.job.number, self._plan.members[stage]
         log.warning("Job %d: stopping the pipeline of the worker in %s: %s.", number, worker, self.suspicion.details)
         self._post_stop(struck_stage=stage)
+        return self.suspicion
 
     def _restore_strike(self) -> None:
         """Take over the suspicion of this verifier's earlier process, whose tensors may have expired."""

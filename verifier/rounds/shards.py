@@ -16,6 +16,7 @@ from sentinel_market.engine.corpus.shards import PARALLEL_DOWNLOADS, MissingShar
 from sentinel_market.engine.steps.inputs import list_shards
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import Reason
+from sentinel_market.protocol.waits import is_staffed
 from verifier.audits.spool import fetch_spooled
 from verifier.context import JobContext
 
@@ -40,6 +41,10 @@ class ShardCheck:
         self._complete: set[range] = set()  # All shards of these batches are checked.
         self._lost: set[str] = set()
         self._deadline = 0.0
+
+    def can_train(self, job: Job) -> bool:
+        """Return whether the job has enough workers, and is not suspended."""
+        return is_staffed(job, self._context.session.spec.min_replicas) and not self.is_suspended
 
     def begin_round(self) -> None:
         """Forget which shards were read, because their copies on the disk are deleted."""

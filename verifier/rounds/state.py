@@ -49,7 +49,9 @@ class VerifierState:
         self.merges = MergeLog(session)
         self.auditor: Auditor | ProvenPay
         if session.spec.audits_every_step:
-            self.auditor = ProvenPay(session, reporter=self.reporter, merges=self.merges)
+            self.auditor = ProvenPay(
+                session, reporter=self.reporter, merges=self.merges, can_train=self.shards.can_train
+            )
         else:
             self.auditor = Auditor(
                 context,

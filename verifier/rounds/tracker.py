@@ -257,7 +257,8 @@ class ReplicaTracker:
         """Return the request with the steps that are known by now, or None if the replica needs no replay."""
         if self.replay is None or not (self.is_open or self.awaits_replay):
             return None
-        self.replay.num_steps = self._read_progress() if self.watch is None else self.watch.counter.num_steps
+        known_steps = self._read_progress() if self.watch is None else self.watch.counter.num_steps
+        self.replay.num_steps = max(self.replay.num_steps, known_steps)  # A hint can fall, and no step can be undone.
         return self.replay
 
     def _read_progress(self) -> int:

@@ -75,6 +75,19 @@ def test_a_stated_progress_is_followed_and_a_false_one_costs_one_more_replay(sta
     assert not job.dropped
 
 
+@pytest.mark.slow
+def test_a_stated_progress_that_falls_before_the_first_step_crashes_nothing(start_job, computed):
+    job = start_job(audit="all")
+    hold_replays(job)
+    state_progress(job, 1)
+    state_progress(job, 0)
+    finish_replays(job)
+    assert computed["steps"] == 1
+
+    job.train()
+    assert job.paid_steps() == computed["steps"] == STEPS
+
+
 @toy
 def test_the_progress_of_an_earlier_round_is_ignored(start_job, computed):
     job = start_job(audit="all")

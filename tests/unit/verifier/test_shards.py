@@ -207,6 +207,16 @@ def test_a_suspended_job_resumes_once_its_workers_can_know_of_the_data(post_shar
         assert entry.is_ready(job.clock.now() + CONTACT_SECONDS)
 
 
+def test_a_suspended_job_settles_its_proven_pay_before_it_is_unloaded(post_shards: PostShards) -> None:
+    job, order = post_shards(audit="all")
+    del job.storage.blobs[order[1]]
+    job.start().train()
+    assert job.snapshot.job.payroll.steps.held == 1
+
+    end_the_wait(job)
+    assert job.snapshot.job.payroll.steps.released == 1
+
+
 def test_a_job_pays_the_replica_that_has_data_and_then_waits(post_shards: PostShards) -> None:
     job, order = post_shards(replicas=2, local_steps=2, rounds=replace(ROUNDS, steps=2))
     late = job.storage.blobs.pop(order[3])

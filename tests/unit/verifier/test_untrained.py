@@ -127,6 +127,16 @@ def test_with_all_three_harmful_rounds_in_a_row_end_the_job_without_a_replay(sta
     assert job.verifier.replays.num_submitted == len(rounds)
 
 
+@MODES
+def test_damage_in_the_last_rounds_of_a_trained_model_is_not_called_untrained(start_job, leave_out, audit):
+    job = start_job(audit=audit, steps=15, local_steps=1)
+    leave_out += [False] * 12 + [True] * 3
+    for _ in range(15):
+        job.train()
+
+    assert read_state(job) == "damaged"
+
+
 # False reports of NaN
 
 
@@ -153,16 +163,22 @@ def test_a_nan_after_a_false_tensor_is_the_fault_of_its_sender(start_job, audit)
     assert job.reported == [FIRST]
 
 
-def test_a_swarm_does_not_wait_for_the_test_of_a_nan_and_bars_the_liar_afterwards(start_job):
+@pytest.mark.parametrize("has_lost_feed", [False, True])
+def test_a_swarm_does_not_wait_for_the_test_of_a_nan_and_bars_the_liar_afterwards(start_job, has_lost_feed):
     job = start_job(stages=2, replicas=2)
+    if has_lost_feed:
+        job.storage.lose()
+        job.settle()
     job.train(replica=1)
     job.verifier.replays.is_held = True
     liar = say_nan(job)
-    assert job.records[-1].dropped == (liar,)
+    assert job.records[-1].total_steps > 0
+    if liar in job.snapshot.job.holders:
+        job.leave(liar)
 
     job.verifier.replays.is_held = False
     job.settle()
-    assert is_turned_away(job, liar)
+    assert is_turned_away(job, liar) != has_lost_feed
 
 
 @MODES
