@@ -167,6 +167,12 @@ def on_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sentinel_market.utils.mapped._MIN_MAPPED_BYTES", 4096)
 
 
+@pytest.fixture
+def reports_glitches(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets `--audit all` report an account's first false update, which is the quickest way to a case."""
+    monkeypatch.setattr("verifier.audits.proven.ProvenPay._excuse_glitch", lambda *_: False)
+
+
 class _ModelFolders(dict[str, Path]):
     """Writes a family's model when a test first looks it up."""
 

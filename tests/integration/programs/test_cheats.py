@@ -54,6 +54,7 @@ def open_command_line(market: Market, home: Path, monkeypatch: pytest.MonkeyPatc
 
 @pytest.mark.quick
 @pytest.mark.live
+@pytest.mark.usefixtures("reports_glitches")
 def test_a_cheat_is_reported_slashed_and_replaced_and_anybody_can_replay_the_case(
     market: Market, model: ModelSection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -131,6 +132,30 @@ def test_a_verifier_that_frames_an_honest_worker_is_refused_by_the_judges(
 
 
 @pytest.mark.soak
+def test_a_cheat_that_returns_after_its_first_false_update_is_slashed_for_the_second(
+    market: Market, model: ModelSection
+) -> None:
+    spec = make_spec(model, audit="all", rounds=RoundsSection(steps=2, seconds=10))
+    job_id = market.post(spec, market.start_verifier().party)
+    market.start_verifier()  # The judge.
+    trainer = lying_trainer("gradient", lambda gradient: gradient * 1.01, steps=range(1, 100))
+    first = market.start_worker(trainer=trainer)
+    market.wait_until(lambda: dropped_accounts(market, market.records(job_id)))
+    first.stop()
+    assert not market.cases(job_id)
+
+    cheat = market.start_worker(first.party, trainer=trainer).party
+    market.wait_until(lambda: market.chain.vault.get_account(cheat.account).banned)
+    market.start_worker()
+
+    records = market.wait_for_end(job_id)
+    assert_complete(market, spec, records)
+    assert [case.report.accused for case in market.cases(job_id)] == [LeaseId(0, 2)]
+    assert market.chain.market.get_position(job_id, cheat.account).steps == StepTotals(released=paid_steps(records))
+
+
+@pytest.mark.soak
+@pytest.mark.usefixtures("reports_glitches")
 def test_a_cheat_on_a_mixture_of_experts_is_slashed(market: Market, tmp_path: Path) -> None:
     base = write_model(tmp_path, "qwen3-moe", dtype=torch.bfloat16)
     model = load_test_model(base, target_modules=("experts", "q_proj"), trainable_tokens=(32,))

@@ -44,6 +44,7 @@ def make_policy(native: ComputeClass) -> JobPolicy:
 
 
 @pytest.mark.soak
+@pytest.mark.usefixtures("reports_glitches")
 def test_each_worker_is_audited_in_its_class_and_a_cheat_in_each_is_slashed(market: Market, tmp_path: Path) -> None:
     one_thread, two_threads = cpu_class(), native_class(Devices(), 2)
     native_cheat = market.start_worker(policy=make_policy(one_thread), trainer=LateCheat).party.account

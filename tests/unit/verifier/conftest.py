@@ -30,9 +30,3 @@ def replay_in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
 def keeps_first(monkeypatch: pytest.MonkeyPatch) -> None:
     """Rigs the draw, so that each pay period keeps its first update."""
     monkeypatch.setattr("sentinel_market.verification.periods.replaces_kept", lambda *_, **__: False)
-
-
-@pytest.fixture
-def reports_glitches(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Lets `--audit all` report an account's first false update, which is the quickest way to a case."""
-    monkeypatch.setattr("verifier.audits.proven.ProvenPay._excuse_glitch", lambda *_: False)

@@ -105,6 +105,17 @@ def test_its_steps_pass_the_replay_of_the_whole_replica(
     assert not job.messages(StopMessage)
 
 
+def test_it_states_no_progress_because_the_verifier_follows_its_signed_steps(
+    lora: ModelSection, tmp_path: Path
+) -> None:
+    job = start(lora, tmp_path, audit="all")
+    holder = hold(job)
+    holder.train(LastStage(job).move, make_member(holder))
+
+    assert job.paid_steps() == STEPS
+    assert holder.presence.progress is None
+
+
 def test_it_stops_in_the_middle_of_a_step_which_leaves_no_trace(lora: ModelSection, tmp_path: Path) -> None:
     job = start(lora, tmp_path)
     holder, last = hold(job), LastStage(job)

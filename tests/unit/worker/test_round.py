@@ -13,6 +13,7 @@ from sentinel_market.engine.config.manifest import CheckpointManifest
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import UpdateMessage
+from sentinel_market.protocol.status import Progress
 from sentinel_market.utils.errors import DiskError, JobUnavailableError
 from sentinel_market.utils.mapped import write_or_link
 from testbed.in_memory import JOB
@@ -93,6 +94,26 @@ def test_a_worker_does_the_steps_that_fit_the_rest_of_the_round(
 
     assert job.paid_steps() == steps
     assert holder.pay.num_steps == steps
+
+
+@pytest.mark.usefixtures("toy_model")
+@pytest.mark.parametrize(
+    ("audit", "step_seconds", "stated", "delivered"),
+    [("all", 1, [1, 2, 3, 4], 4), ("all", 6, [1, 2], 2), ("sample", 1, [None] * 4, 4)],
+)
+def test_a_worker_states_each_step_that_it_begins_and_delivers_them_all(
+    start_job: StartJob, audit: str, step_seconds: int, stated: list[int | None], delivered: int
+) -> None:
+    job = start_job(audit=audit, local_steps=4, rounds=TIMED)
+    holder = start_paced(job, step_seconds)
+    seen = []
+    run_before(holder.stage, "step_locally", lambda: seen.append(holder.presence.progress))
+    holder.train(lambda: job.wait(1), make_member(holder))
+
+    (update,) = job.messages(UpdateMessage)
+    assert update.steps == delivered
+    assert seen == [steps and Progress(run=update.run, steps=steps) for steps in stated]
+    assert holder.presence.progress == seen[-1]
 
 
 @pytest.mark.slow

@@ -82,7 +82,7 @@ def test_a_verifier_says_how_much_memory_it_lacks() -> None:
         require_room(Resources(host_bytes=48 * GB), Resources(host_bytes=32 * GB))
 
 
-@pytest.mark.usefixtures("toy_model")
+@pytest.mark.usefixtures("toy_model", "reports_glitches")
 @pytest.mark.parametrize("resource", ["disk", "memory"])
 def test_a_judge_without_the_room_downloads_no_evidence(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, resource: str
@@ -92,6 +92,7 @@ def test_a_judge_without_the_room_downloads_no_evidence(
 
     job = start_job(audit="all", replicas=2, local_steps=2)
     job.train(replica=0, lies=SMALL_LIE)
+    job.train(replica=1)  # The report waits for the record that drops the cheat.
     bench = Bench(job)
     machine = CPU.model_copy(update={"host_bytes": 0, "classes": (job.spec.compute_class,)})
     bench.judge = Judge(bench.participant, JobPolicy(machine=machine, private_submitters=(ANY_SUBMITTER,)))
