@@ -24,6 +24,7 @@ BREAKPOINTS: Final = {
     "outer step": "sentinel_market.engine.steps.merge.make_vector",
     "download": "verifier.audits.spool.store_blob",
     "replay": "verifier.audits.auditor.replay_local_steps",
+    "between replayed steps": "verifier.device.DeviceLock.yield_turn",
     "before a record": "sentinel_market.network.chain.market.Market.close_round",
     "after a record": "verifier.audits.period_store.PeriodStore.add_rounds",
     "before a settlement": "sentinel_market.network.chain.market.Market.settle",
@@ -44,12 +45,17 @@ def _with_breakpoint(function: Callable[..., Any], request: Path) -> Callable[..
     return call
 
 
+def set_breakpoints(control: Path) -> None:
+    """Let the files in this folder stop this process."""
+    for point, target in BREAKPOINTS.items():
+        patch(target, _with_breakpoint(resolve_name(target), control / point)).start()
+
+
 def main(role: str, name: str, control: str, class_index: str) -> None:
     """Serve until SIGTERM. A worker takes the entry `class_index` of `JobSpec.by_class`."""
     patch.multiple(mapped, LARGE_BYTES=1 << 16, _MIN_MAPPED_BYTES=1 << 16).start()
     fork_launcher()  # The job's process must inherit these sizes.
-    for point, target in BREAKPOINTS.items():
-        patch(target, _with_breakpoint(resolve_name(target), Path(control, point))).start()
+    set_breakpoints(Path(control))
     patch.object(JobPolicy, "choose_class", lambda _, spec: spec.by_class[int(class_index)]).start()
     if role == "verifier":
         patch.object(rank, "admit_job", admit_streamed).start()
