@@ -6,8 +6,6 @@ This is no benchmark itself. `lab.bench.programs` starts it as a process.
 import argparse
 import signal
 import time
-from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -20,17 +18,24 @@ from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.node.participant import open_participant
 from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.utils.settings import load_settings
-from sentinel_market.verification.replay import replay_replica
+from sentinel_market.verification.computation import Computation
+from sentinel_market.verification.replay import Replay, replay_replica
 from verifier import service as verifier_service
 from worker import service as worker_service
 from worker.trainer import StageTrainer
 
 AUDIT_MARK = "an audit begins"
+REPLAYED_MARK = "a step is replayed"
 SLOWDOWN = 10
 
 
+def _replay_with_mark(*args: Any, **options: Any) -> Replay:
+    print(AUDIT_MARK, flush=True)
+    return replay_replica(*args, **options)
+
+
 def serve_paced(*, role: str, name: str, pace: float, gate: Path | None = None) -> None:
-    """Serve until SIGTERM, and print a line for each audit.
+    """Serve until SIGTERM, and print a line for each audit and for each replayed step.
 
     SIGUSR1 makes a worker `SLOWDOWN` times slower, and SIGUSR2 ends that.
 
@@ -61,14 +66,13 @@ def serve_paced(*, role: str, name: str, pace: float, gate: Path | None = None) 
             self._due_at += self.step_seconds
             time.sleep(max(0.0, self._due_at - time.monotonic()))
 
-    def run_paced(
-        audit: Callable[..., object], model: object, claim: object, config: TrainingConfig, **options: Any
-    ) -> object:
-        began_at = time.monotonic()
-        print(AUDIT_MARK, flush=True)
-        result = audit(model, claim, config, **options)
-        time.sleep(max(0.0, began_at + config.local_steps * pace - time.monotonic()))
-        return result
+    replay_step = Computation.step
+
+    def replay_paced_step(computation: Computation) -> None:
+        due_at = time.monotonic() + pace
+        replay_step(computation)
+        time.sleep(max(0.0, due_at - time.monotonic()))
+        print(REPLAYED_MARK, flush=True)
 
     signal.signal(signal.SIGUSR1, lambda *_: setattr(PacedTrainer, "step_seconds", SLOWDOWN * pace))
     signal.signal(signal.SIGUSR2, lambda *_: setattr(PacedTrainer, "step_seconds", pace))
@@ -80,7 +84,10 @@ def serve_paced(*, role: str, name: str, pace: float, gate: Path | None = None) 
             options = worker_service.WorkerOptions(slot=int(name.rpartition("-")[2]), policy=policy)
             worker_service.serve(node, options, PacedTrainer)
         else:
-            with mock.patch("verifier.audits.replica.replay_replica", partial(run_paced, replay_replica)):
+            with (
+                mock.patch("verifier.audits.replica.replay_replica", _replay_with_mark),
+                mock.patch.object(Computation, "step", replay_paced_step),
+            ):
                 verifier_service.serve(node, policy)
 
 

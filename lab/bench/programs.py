@@ -21,7 +21,7 @@ from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.node.process.job_process import native_class
-from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
+from sentinel_market.protocol.job import AuditMode, JobSpec, RoundsSection, VerificationSection
 from sentinel_market.protocol.market import Job, Terms
 from sentinel_market.utils.mapped import Blob
 from testbed.corpus import python_sources
@@ -110,6 +110,7 @@ def make_spec(
     model: ModelSection,
     *,
     rounds: RoundsSection,
+    audit: AuditMode = "sample",
     num_audits: int = 0,
     stages: int = 1,
     replicas: int = 1,
@@ -125,7 +126,7 @@ def make_spec(
         data=DataSection(digest=data.digest, size=len(data.to_bytes())),
         training=TrainingSection(**(defaults | training)),
         parallelism=ParallelismSection(stages=stages, replicas=replicas),
-        verification=VerificationSection(num_audits=num_audits),
+        verification=VerificationSection(audit=audit, num_audits=num_audits),
         rounds=rounds,
         compute_class=native_class(Devices(), threads=1),
     ).checked()
@@ -142,8 +143,10 @@ def run_job(spec: JobSpec, *, pace: float) -> Iterator[RunningJob]:
         yield running
 
 
-def post_job(network: LabNetwork, spec: JobSpec, data: bytes, *, start: Sequence[Blob] = ()) -> str:
-    """Post a job for `VERIFIER` on a network without fees, at one base unit a step. Return the job's id."""
+def post_job(
+    network: LabNetwork, spec: JobSpec, data: bytes, *, start: Sequence[Blob] = (), verifier: str = VERIFIER
+) -> str:
+    """Post a job on a network without fees, at one base unit a step. Return the job's id."""
     key = Keystore(network.submitter_settings.keys_dir).open_cold(SUBMITTER, PASSWORD)
     with closing(ChainClient.connect(network.network, key=key)) as chain:
         terms = Terms(
@@ -158,7 +161,7 @@ def post_job(network: LabNetwork, spec: JobSpec, data: bytes, *, start: Sequence
             storage_fee=0,
             stake=chain.deployment.min_stake,
             deposit=chain.deployment.min_deposit,
-            verifier=network.identities[VERIFIER].account,
+            verifier=network.identities[verifier].account,
         )
         job_id = chain.market.post_job(terms, secrets.token_bytes(32))
         with CoordinatorClient(network.url, chain.domain, key) as coordinator:
