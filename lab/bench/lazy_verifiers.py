@@ -42,9 +42,10 @@ PLACES: Final = ("submitter", "page", "metric")
 _NUM_ROUNDS: Final = 3
 _SETTLE_SECONDS: Final = 5
 """The coordinator indexes the chain and counts the proofs in the background, and caches its pages."""
+# Each of these makes a pay period due after one step, so that every round owes audits.
 JOBS: Final[dict[str, dict[str, Any]]] = {
-    "single": {"num_audits": 25, "rounds": replace(ROUNDS, steps=8)},
-    "pipeline": {"num_audits": 25, "stages": 2},
+    "single": {"num_audits": 100, "rounds": replace(ROUNDS, steps=8)},
+    "pipeline": {"num_audits": 100, "stages": 2},
     "swarm": {"num_audits": 25, "replicas": 4, "local_steps": 2},
 }
 
