@@ -102,7 +102,8 @@ def describe_command(run: PreparedRun) -> dict[str, Any]:
     if model.digest == PENDING_DIGEST:
         model = identify_weights(replace(model, name=run.source.model, digest=""))
     command["other weights or another --revision of the base model"] = model.digest
-    command["another starting checkpoint"] = asdict(request.start)
+    command["another starting checkpoint"] = start = asdict(request.start)
+    del start["false_updates"]  # No step reads it, and it can grow while the run is interrupted.
     command["another number of devices"] = len(local_devices(request.options))
     if run.adapter:
         weights = flatten_tensors(request.model, run.adapter.tensors)
