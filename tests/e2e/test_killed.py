@@ -63,7 +63,7 @@ def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
 ) -> None:
     chance = random.Random(seed)
     model = load_test_model(write_model(tmp_path / "model"))
-    rounds = RoundsSection(steps=4, checkpoint_steps=12)
+    rounds = RoundsSection(steps=4, seconds=20, checkpoint_steps=12)
     spec = make_spec(model, steps=steps, stages=stages, replicas=replicas, audit="all", rounds=rounds)
 
     with LabNetwork(tmp_path / "network", verifiers=2) as network:
@@ -80,12 +80,17 @@ def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
                 time.sleep(0.1)
 
         network.start_verifiers()
-        network.start_worker(
-            "cheat",
-            program=("lab", "worker", "start"),
-            options=["--attack", "flip-gradient", "--from-step", "6", "--slot", "0"],
-        )
-        wait_until(lambda: market.get_job(job_id).claimed)
+        attack = "flip-gradient" if stages == 1 else "flip-activations"
+        command = ["lab", "worker", "start", "cheat", f"--attack={attack}", "--slot=0", "--device=cpu", "--min-pay=0"]
+        command.append("--private-for=*")
+        network.add_staked_party("cheat")
+        if stages == 1:  # An account's first false update is only dropped, so the cheat uses that excuse up.
+            network.start_program("cheat", [*command, "--from-step=1"])
+            wait_until(lambda: "was dropped" in network.get_log_file("cheat").read_text())
+            network.kill("cheat")
+        network.start_program("cheat", [*command, "--from-step=6"])
+        cheat = LeaseId(0, 2 if stages == 1 else 1)
+        wait_until(lambda: cheat in market.get_job(job_id).holders)
         workers = [f"worker-{slot}" for slot in range(stages * replicas)]
         for slot, name in enumerate(workers):
             network.start_worker(name, options=["--slot", str(slot)])
@@ -101,7 +106,6 @@ def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
                 network.kill(name)
             for name in group:
                 network.restart(name)
-        cheat = LeaseId(0, 1)
         wait_until(lambda: market.get_job(job_id).is_settled and market.get_lease(job_id, cheat).slashed)
 
         job = market.get_job(job_id)
@@ -111,11 +115,10 @@ def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
         for work in (work for record in records for work in record.work):
             paid[work.slot % stages] += work.steps
         assert set(paid.values()) == {steps}
-        returned = market.get_position(job_id, network.identities["cheat"].account).steps.returned
-        assert job.payroll.steps == StepTotals(released=steps * stages - returned, returned=returned)
-        assert job.paid == steps * (stages + 1) - returned
+        assert job.payroll.steps == StepTotals(released=steps * stages)  # The slash takes no proven pay.
+        assert job.paid == steps * (stages + 1)
 
-        assert {worker for record in records for worker in record.dropped} <= {cheat}
+        assert {worker for record in records for worker in record.dropped} <= {LeaseId(0, 1), cheat}
         for name in workers:
             account = network.reader.vault.get_account(network.identities[name].account)
             assert account.stake == network.funds

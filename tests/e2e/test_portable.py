@@ -36,7 +36,7 @@ def test_unequal_machines_pass_every_audit_and_a_cheat_is_slashed(tmp_path: Path
         client = cleanup.enter_context(Client(settings=network.submitter_settings))
         network.start_verifiers()
         network.start_worker("cpu", options=["--slot", "1"])
-        attack = ["--slot", "0", "--attack", "nudge-gradient"]
+        attack = ["--slot", "0", "--attack", "flip-activations"]
         network.start_worker("cheat", options=attack, program=("lab", "worker", "start"))
         network.wait_until_listed()
 

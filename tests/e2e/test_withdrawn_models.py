@@ -104,7 +104,7 @@ def scene(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scene]:
 
 def plant_decoys(scene: Scene) -> str:
     """Let the cheat's other accounts get reported in its own job, and withdraw that job's model. Return the job."""
-    spec = make_spec(scene.publish_model(), steps=100, replicas=len(DECOYS), audit="all", rounds=ROUNDS)
+    spec = make_spec(scene.publish_model(), steps=100, replicas=len(DECOYS), num_audits=50, rounds=ROUNDS)
     job_id = scene.post(scene.net.party(), spec, stake=DECOY_STAKE)
     for name in DECOYS:
         scene.start_cheat(name, job_id, from_step=1)
