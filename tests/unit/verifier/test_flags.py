@@ -116,14 +116,16 @@ def test_a_failed_flag_is_not_forgotten_when_the_chain_does_not_answer(
 ) -> None:
     job = start_job(**LOCAL)
     job.train_round()
-    request.getfixturevalue("flag_everything")
+    request.getfixturevalue("flag_first")
     with monkeypatch.context() as outage:
         outage.setattr(PeriodStore, "fail", Mock(side_effect=ChainUnavailableError("no answer")))
         job.train_round(lies={FIRST: NUDGE})
     assert read_pay(job) == StepTotals(held=4)
 
+    num_replays = job.verifier.replays.num_submitted
     job.clock.advance(job.chain.network.contact_seconds)
     finish_replays(job)
+    assert job.verifier.replays.num_submitted == num_replays
     assert read_pay(job) == StepTotals(frozen=4)
 
 

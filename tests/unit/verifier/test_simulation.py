@@ -292,6 +292,7 @@ def supply_no_update(patch: pytest.MonkeyPatch) -> None:
 
 def report_before_the_settlement(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ProvenPay, "_is_paid_off", lambda *_: True)
+    patch.setattr(ProvenPay, "_is_due", lambda _, __, job: job.has_ended)
 
 
 def report_a_first_glitch(patch: pytest.MonkeyPatch) -> None:
