@@ -26,7 +26,7 @@ def test_one_command_for_each_role(tmp_path: Path) -> None:
     with ExitStack() as cleanup:
         shared = cleanup.enter_context(run_shared_network(tmp_path))
         tune = ["tune", "tiny", str(DATA), "--offline", "--steps", "20", "--local-steps", "2", "--out", "my-model"]
-        tune += ["--network", shared.join_line, "--report-to", "tensorboard", "--audit", "all"]
+        tune += ["--network", shared.join_line, "--report-to", "tensorboard"]
 
         def start(name: str, arguments: list[str], **options: str) -> BackgroundCommand:
             program = cleanup.enter_context(BackgroundCommand(tmp_path / f"{name}.log", arguments, **options))
@@ -43,7 +43,8 @@ def test_one_command_for_each_role(tmp_path: Path) -> None:
         mal("network", "faucet", "mal")
         mal("stake", "add", "mal", 10)
         attack = ["worker", "start", "mal", "--attack", "flip-gradient"]
-        cheat = start("cheat", attack, module="lab", SENTINEL_HOME=str(cheat_home), SENTINEL_PASSWORD=PASSWORD)
+        as_cheat = {"module": "lab", "SENTINEL_HOME": str(cheat_home), "SENTINEL_PASSWORD": PASSWORD}
+        cheat = start("first lie", attack, **as_cheat)
 
         for program in (worker, cheat):
             program.wait_for("Waiting for a job as")
@@ -53,6 +54,10 @@ def test_one_command_for_each_role(tmp_path: Path) -> None:
         worker.send_signal(signal.SIGSTOP)
         submitter = start("tune", tune, SENTINEL_HOME=str(home))
         submitter.wait_for(f"{shared.url}/#/job/1")
+        cheat.wait_for("this worker was dropped")  # One false update is not reported, so the cheat has to try again.
+        cheat.send_signal(signal.SIGINT)
+        cheat.wait()
+        cheat = start("cheat", attack, **as_cheat)
         cheat.wait_for("claimed slot")
         worker.send_signal(signal.SIGCONT)
 
