@@ -117,7 +117,7 @@ def write_network() -> None:
         line = _run("operator", f"network up --share 127.0.0.1 --port 18730 --detach {private}")["join_line"]
         cleanup.callback(_run, "operator", "network down")
         with _background("worker", f"join {line} --yes {private}", until="Waiting for a job as"):
-            tune = f"tune {_SMALL_RUN} --steps 4 --max-tokens 3 --network {line} --yes"
+            tune = f"tune {_SMALL_RUN} --steps 4 --max-tokens 3 --network {line} --allow-workers any --yes"
             _run("submitter", f"{tune} --out job")
             pool = f"{tune} --out pool --name pooled --crowdfund 14d --title Sums"
             with _background("submitter", pool, until="Pool 1 is open") as organizer:

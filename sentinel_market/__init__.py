@@ -73,9 +73,10 @@ def tune(
         merge: Save the merged model instead of only the adapter.
         report_to: Any of "tensorboard" and "wandb", which then get the curves.
         network: The join line of a network to train on, or True for the one that you have joined. The job is paid
-            without a confirmation, so it needs the option `budget`. By default this process trains, for free.
+            without a confirmation, so it needs the option `budget`, and for private data `allowed_workers`. By default
+            this process trains, for free.
         key: The name of the key that pays, if you have several.
-        dry_run: Return the plan, or on a network the quote, without training or paying. Print it to read it.
+        dry_run: Return the plan, or on a network the quote, without training, paying or joining. Print it to read it.
         **options: Any of the training options, such as `epochs=3` or `lora_rank=8`.
 
     Returns:

@@ -88,7 +88,12 @@ def _format_seconds(seconds: dict[str, float]) -> str:
 def measure(model: str, folder: Path, *, steps: int, precision: Precision) -> None:
     """Print the CPU seconds of each program, and the ratios."""
     options = Options(
-        device="cpu", steps=steps, audit="all", precision=precision, validation=str(DATA / "validation.jsonl")
+        allowed_workers=["any"],
+        device="cpu",
+        steps=steps,
+        audit="all",
+        precision=precision,
+        validation=str(DATA / "validation.jsonl"),
     )
     with (
         LabNetwork(folder) as network,

@@ -117,7 +117,9 @@ def run_scenario(folder: Path, start: Callable[..., Command], first_model: Seque
     join_line = operator.wait_for(r"https://\S+#\w{32}")
 
     def tune(person: str, *options: str, model: Sequence[str] = ("tiny", "--offline")) -> Command:
-        return start("submitter", person, "tune", *model, str(data), "--network", join_line, *options)
+        return start(
+            "submitter", person, "tune", *model, str(data), "--network", join_line, "--allow-workers=any", *options
+        )
 
     with (folder / "capture").open("wb") as file:
         capture = subprocess.Popen(["tcpdump", "-i", "to-operator", "-w", "-", "port", "8700"], stdout=file)

@@ -59,7 +59,12 @@ def main() -> None:
             network.start_worker(name)
         network.wait_until_listed()
         rows = [
-            [name, *measure(network, client, model, Options(steps=steps, audit="sample", **shape))]
+            [
+                name,
+                *measure(
+                    network, client, model, Options(steps=steps, audit="sample", allowed_workers=["any"], **shape)
+                ),
+            ]
             for name, shape in _SHAPES.items()
         ]
     columns = ("job, quoted", "measured", "ratio", "training, quoted", "measured", "ratio")

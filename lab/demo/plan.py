@@ -49,6 +49,7 @@ WORKERS: Final = (CHEAT, NEIGHBOUR, REPLACEMENT)
 def job_options(seed: int, verifier: str) -> Options:
     """Return the options of a job that ends in minutes, though all its parties share one machine."""
     return Options(
+        allowed_workers=["any"],
         seed=seed,
         validation=str(DATA / "validation.jsonl"),
         stages=NUM_STAGES,

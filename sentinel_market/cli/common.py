@@ -51,7 +51,7 @@ class CommandContext:
         self.as_json = as_json
         self.dry_run = dry_run
         self.shows_gas = True
-        self._typed_passwords: dict[str, str] = {}
+        self._passwords: dict[str, str] = {}
 
     @cached_property
     def settings(self) -> Settings:
@@ -154,18 +154,19 @@ class CommandContext:
 
     def get_password(self, name: str, *, new: bool = False) -> str:
         """Return the password from SENTINEL_PASSWORD or its file, or else ask for it on the terminal."""
-        password = self.settings.password.read()
-        if password is not None:
-            return password
-        if name in self._typed_passwords:
-            return self._typed_passwords[name]
+        if name not in self._passwords:
+            password = self.keystore.read_password(name, self.settings.password)
+            self._passwords[name] = self._ask_password(name, new=new) if password is None else password
+        return self._passwords[name]
+
+    @staticmethod
+    def _ask_password(name: str, *, new: bool) -> str:
         if not sys.stdin.isatty():
             raise KeystoreError(
                 f"the password of {name} is needed and there is no terminal to ask on; set SENTINEL_PASSWORD or "
                 "SENTINEL_PASSWORD_FILE"
             )
         typed: str = click.prompt(f"Password of {name}", hide_input=True, confirmation_prompt=new, err=True)
-        self._typed_passwords[name] = typed
         return typed
 
     def print_result(self, data: Mapping[str, Any] | Sequence[Any], text: str) -> None:

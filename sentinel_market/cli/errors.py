@@ -1,7 +1,9 @@
 """Map every exception of a command to one message and a documented exit code."""
 
+import io
 import json
 import os
+import re
 import sys
 import traceback
 from collections.abc import Mapping, Sequence
@@ -35,6 +37,9 @@ EXTRAS: Final[Mapping[str, str]] = {
     "wandb": "wandb",
 }
 """For each optional package, the pip extra that installs it."""
+_KEY_LIKE: Final = re.compile(r"[0-9a-f]{48,}")
+"""A private key has 64 digits, of which a paste may lose some. An address has 40."""
+_PIECE_DIGITS: Final = 12
 
 
 def run_and_exit(root: click.Group, args: Sequence[str] | None, prog_name: str | None) -> NoReturn:
@@ -46,19 +51,41 @@ def run_and_exit(root: click.Group, args: Sequence[str] | None, prog_name: str |
         error = _reword(caught, args)
         report = _describe_error(error)
         if _is_debugging():
-            traceback.print_exc()
+            click.echo(_mask_keys(traceback.format_exc(), args), err=True, nl=False)
         try:
-            if "--json" in args:
-                click.echo(json.dumps({"error": to_json(report)}, indent=2))
-            elif isinstance(error, click.ClickException):
-                error.show()
-            else:
-                click.echo(f"Error: {report['message']}", err=True)
+            as_json = "--json" in args
+            click.echo(_mask_keys(_format_error(error, report, as_json=as_json), args), err=not as_json)
         except BrokenPipeError:
             # click handles a closed pipe only while the command runs. Python would flush stdout again at exit.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         sys.exit(report["exit_code"])
     sys.exit(result if isinstance(result, int) else 0)
+
+
+def _format_error(error: BaseException, report: Mapping[str, Any], *, as_json: bool) -> str:
+    if as_json:
+        return json.dumps({"error": to_json(report)}, indent=2)
+    if isinstance(error, click.ClickException):
+        shown = io.StringIO()
+        error.show(shown)
+        return shown.getvalue().removesuffix("\n")
+    return f"Error: {report['message']}"
+
+
+def _mask_keys(text: str, args: Sequence[str]) -> str:
+    """Hide whatever may be a private key from the arguments or the settings, even if a message has shortened it.
+
+    Digests and transaction hashes look like keys, so only what the user has entered is hidden.
+    """
+    settings = [value for name, value in os.environ.items() if name.startswith("SENTINEL_")]
+    keys = " ".join(_KEY_LIKE.findall(" ".join([*args, *settings]).lower()))
+
+    def mask(match: re.Match[str]) -> str:
+        digits = match[1].lower()
+        pieces = (digits[start : start + _PIECE_DIGITS] for start in range(len(digits) - _PIECE_DIGITS + 1))
+        return "<hidden, as it may be a private key>" if any(piece in keys for piece in pieces) else match[0]
+
+    return re.sub(r"(?:0x)?([0-9a-fA-F]+)", mask, text)
 
 
 def _reword(error: BaseException, args: Sequence[str]) -> BaseException:

@@ -49,7 +49,7 @@ def fleet(
     """Make staked accounts for workers on rented machines, and keep their cold keys here.
 
     Each worker gets stake, gas, and a file with its SENTINEL_HOT_KEY for `sentinel join`. Rerun the command to
-    resume after Ctrl-C or a crash, to add workers, or to refill their gas.
+    resume after Ctrl-C or a crash, to add workers, or to refill their gas. No worker is staked twice.
     """
     from sentinel_market.network.connect import connect_coordinator
 
@@ -70,7 +70,7 @@ def _make_fleet(
     context: CommandContext, key: str, *, workers: int, wanted_stake: int | None, recipient: str | None, yes: bool
 ) -> None:
     from sentinel_market.network.fleet import direct_withdrawals, plan_funding
-    from sentinel_market.network.funds import require_can_receive, require_funds
+    from sentinel_market.network.funds import missing_stake, require_can_receive, require_funds
 
     if recipient and context.keystore.has(f"{key}-{workers + 1}"):
         raise ConfigError(f"--recipient would miss {key}-{workers + 1}; raise --workers to the size of the whole fleet")
@@ -85,10 +85,15 @@ def _make_fleet(
         if account.banned:
             context.print_note(f"{worker.name} is banned, so it gets nothing.")
         elif account.unbonding:  # A machine's host can unbond the stake too.
-            way_out = f"`sentinel stake withdraw {worker.name}` has withdrawn that stake"
-            context.print_note(f"{worker.name} is unbonding, so it gets nothing until {way_out}.")
+            way_out = f"`sentinel stake withdraw {worker.name}` withdraws that stake"
+            context.print_note(f"{worker.name} is unbonding, so it gets nothing. {way_out}.")
         else:
             fundings[worker] = plan_funding(chain, worker, wanted_stake)
+            if missing_stake(chain, account, wanted_stake) > fundings[worker].added_stake:
+                context.print_note(
+                    f"{worker.name} was staked before, and keeps its {show_amount(account.stake)}. To add stake, send "
+                    f"it money, and run `sentinel stake add {worker.name} AMOUNT`."
+                )
     require_can_receive(chain, recipient, keystore=context.keystore)
     money = sum(funding.money for funding in fundings.values())
     gas = sum(sum(funding.gas.values()) for funding in fundings.values())

@@ -1,6 +1,7 @@
 """`sentinel key`: create, import, list and rotate identities."""
 
 import sys
+from dataclasses import replace
 from typing import Final
 
 import click
@@ -9,6 +10,7 @@ from sentinel_market.cli.common import CommandContext, subcommand
 from sentinel_market.cli.output import format_table
 from sentinel_market.cli.prompts import describe_backup
 from sentinel_market.utils.errors import KeystoreError
+from sentinel_market.utils.settings import PasswordSource
 
 _MAX_INPUT_BYTES: Final = 1024
 
@@ -40,7 +42,8 @@ def new(context: CommandContext, name: str, light: bool) -> None:
 def import_key(context: CommandContext, name: str) -> None:
     """Create an identity from a wallet's private key, for example to pull a model that the wallet has backed.
 
-    The command asks for the key without showing it, or reads it from the standard input.
+    The command asks for the key without showing it, or reads it from the standard input. The key gets a password of
+    its own, and never the one that is stored in the home.
     """
     if click.get_current_context().args:
         raise KeystoreError("give only a name, and if you have typed the key too, delete it from your shell's history")
@@ -49,12 +52,27 @@ def import_key(context: CommandContext, name: str) -> None:
         private_key = click.prompt("Private key", hide_input=True, err=True)
     else:
         private_key = sys.stdin.buffer.read(_MAX_INPUT_BYTES).decode("utf-8-sig", errors="replace")
-    identity = context.keystore.import_key(name, private_key, context.get_password(name, new=True))
+    identity = context.keystore.import_key(name, private_key, _choose_own_password(context, name))
     context.print_result(
         vars(identity),
         f"{name}\n  account  {identity.account}\n"
         f"Whoever has {context.keystore.path(name, 'cold')} and its password controls this account on every chain.",
     )
+
+
+def _choose_own_password(context: CommandContext, name: str) -> str:
+    """Return a password that the home does not store, so that a copy of the home does not give the wallet away."""
+    settings = context.settings
+    source = settings.password
+    context.settings = replace(settings, password=replace(source, default_file=None))
+    password = context.get_password(name, new=True)
+    is_file_in_home = source.file is not None and source.file.resolve().is_relative_to(settings.home.resolve())
+    if is_file_in_home or password == PasswordSource(default_file=settings.home_password_file).read():
+        raise KeystoreError(
+            f"that password is stored in {settings.home}, beside the keys; give the wallet another one, which you "
+            "type or set in SENTINEL_PASSWORD"
+        )
+    return password
 
 
 import_key.allow_extra_args = True  # click's own error would repeat the extra argument, which may be the key.

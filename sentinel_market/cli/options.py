@@ -23,7 +23,7 @@ from sentinel_market.train.options import LENGTH_OPTIONS, TrainOptions
 _TYPES: Final = {"integer": click.INT, "number": click.FLOAT}
 _MAIN_FLAGS: Final = """
 --epochs --steps --batch-size --learning-rate --out --merge --config --dry-run --yes --network --local
---stages --replicas --audit
+--stages --replicas --audit --allow-workers
 --map --validation --seq-len --method --quantization --lora-rank --device --budget --data --best
 """.split()  # noqa: SIM905 (a list would take 24 lines)
 """The flags that `--help` lists. Only `job continue` has the last two."""

@@ -27,9 +27,21 @@ _network = click.option(
 @click.argument("amount", required=False)
 @_network
 @_key
+@click.option(
+    "--allow-high-prices",
+    is_flag=True,
+    help="Pledge even if a price is over four times the network's, or cannot be compared with it.",
+)
 @yes_option
 def pledge(
-    context: CommandContext, *, number: int, amount: str | None, network: str | None, key: str, yes: bool
+    context: CommandContext,
+    *,
+    number: int,
+    amount: str | None,
+    network: str | None,
+    key: str,
+    allow_high_prices: bool,
+    yes: bool,
 ) -> None:
     """Review an open run and its prices, and pledge AMOUNT to its pool, or what is missing if that is less.
 
@@ -55,7 +67,7 @@ def pledge(
         earlier = chain.pools.get_pledge(number, context.keystore.get(name).account).amount
     if earlier:
         context.print_note(f"You have pledged {brief_amount(earlier)} already.")
-    taken = review.check_pledge(wanted, earlier=earlier)
+    taken = review.check_pledge(wanted, earlier=earlier, allow_high_prices=allow_high_prices)
     context.print_note(f"{review}\n")
     if not yes and not confirm(f"Pledge {brief_amount(taken)}?", otherwise="nothing was pledged"):
         context.print_result({"amount": "0"}, "Nothing was pledged.")

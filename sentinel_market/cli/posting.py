@@ -1,11 +1,13 @@
 """Show the quote of a job on a network, ask for confirmation, and call `submitter.tune`."""
 
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from sentinel_market.cli.common import CommandContext
+from sentinel_market.cli.output import format_paragraph
 from sentinel_market.cli.pool import find_newest_job
 from sentinel_market.cli.prompts import confirm, ensure_identity
 from sentinel_market.cli.run_flags import RunFlags
@@ -15,7 +17,7 @@ from sentinel_market.network.chain.submitter import get_job
 from sentinel_market.network.identity import choose_submitter
 from sentinel_market.submitter.client import Client
 from sentinel_market.submitter.job_handle import require_untainted
-from sentinel_market.submitter.options import Options
+from sentinel_market.submitter.options import ANY_WORKER, Options
 from sentinel_market.submitter.pools.successor import OTHER_MONEY
 from sentinel_market.submitter.posting.store import JobStore
 from sentinel_market.submitter.quoting.quote import EarlierJob, Quote
@@ -66,6 +68,8 @@ def continue_pool(
 ) -> None:
     """Plan the successor of a pool's job, ask, post it, and follow it to its result."""
     given = {name: value for name, value in changes.items() if value is not None}
+    if given.get("allowed_workers") == (ANY_WORKER,):  # Every job of a pool is open to any worker.
+        del given["allowed_workers"]
     for name in given:
         if name not in ("learning_rate", "verifier", "stake"):
             flag = "--data" if name == "data" else get_options(Options)[name].flag
@@ -130,6 +134,7 @@ def _confirm_and_post(context: CommandContext, client: Client, quote: Quote, run
     if run.plan_only or not _ask_to_start(context, client, quote, run):
         context.print_result(_quote_json(quote), "Nothing was started and nothing was paid.")
         return
+    quote = replace(quote, has_audience=True)
     client.use_password(context.get_password(client.identity.name))
     job, cost = train_on_network(
         client,
@@ -152,7 +157,9 @@ def _finish(context: CommandContext, result: TuneResult, job: int, *, cost: Cost
 
 
 def _ask_to_start(context: CommandContext, client: Client, quote: Quote, run: RunFlags) -> bool:
-    """Make sure that a key can pay, and return whether the user agrees."""
+    """Make sure that a key can pay, and return whether the user agrees, also to the readers of the data."""
+    if run.yes:
+        quote.require_audience()
     if not run.key or run.network is not None:  # A missing --key is created only with --network.
         ensure_identity(context, run.key or choose_submitter(context.keystore))
     client.request_funds(quote)
@@ -162,7 +169,8 @@ def _ask_to_start(context: CommandContext, client: Client, quote: Quote, run: Ru
     pool = client.find_pool(quote)
     if pool:
         context.print_note(f"You have opened pool {pool.number} for this already. It keeps its own title and prices.")
-    return run.yes or confirm("Start?", otherwise="nothing was started and nothing was paid")
+    question = f"{format_paragraph(quote.describe_readers())}\nStart?" if quote.private_data else "Start?"
+    return run.yes or confirm(question, otherwise="nothing was started and nothing was paid")
 
 
 def _quote_json(quote: Quote) -> dict[str, Any]:
@@ -173,4 +181,5 @@ def _quote_json(quote: Quote) -> dict[str, Any]:
         "cost": quote.cost.to_json(),
         "budget": str(quote.budget),
         "verifier": quote.terms.verifier,
+        "private_data": quote.private_data,
     }

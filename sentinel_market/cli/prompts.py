@@ -15,13 +15,15 @@ if TYPE_CHECKING:  # It is slow to import.
     from sentinel_market.network.keys import Identity
 
 
-def use_join_line(context: CommandContext, line: str, *, retry: bool = True) -> None:
+def use_join_line(context: CommandContext, line: str, *, retry: bool = True, remember: bool = True) -> None:
     """Join the line's network. Call it before anything reads `context.network`, which is cached."""
-    from sentinel_market.network.join import join_network
+    from sentinel_market.network.join import join_network, visiting
     from sentinel_market.network.retry import retry_outages
 
-    join = partial(join_network, context.settings, line)
+    join = partial(join_network, context.settings, line, remember=remember)
     network = retry_outages(join) if retry else join()
+    if not remember:
+        context.settings = click.get_current_context().with_resource(visiting(context.settings, network))
     context.print_note(f"Using the network at {network.coordinator}.")
 
 

@@ -50,7 +50,9 @@ add_run_flags = combine_options(
     ),
     click.option("--merge", is_flag=True, help="Save the merged model instead of only the adapter."),
     click.option("--config", type=PATH, metavar="FILE", help="TOML file with options, which flags override."),
-    click.option("--dry-run", "plan_only", is_flag=True, help="Print the plan and exit."),
+    click.option(
+        "--dry-run", "plan_only", is_flag=True, help="Print the plan and exit, without remembering --network."
+    ),
     yes_option,
     click.option(
         "--report-to",

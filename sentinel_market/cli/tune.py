@@ -120,7 +120,8 @@ def _parse(
 ) -> tuple[RunFlags, type[TrainOptions], dict[str, Any]]:
     """Return the command's own flags, the class of its options (local or network), and the given options' values.
 
-    With `--network`, this joins that network. Otherwise the run is local, unless a network is joined already.
+    With `--network`, this joins that network, which a dry run forgets again. Otherwise the run is local, unless a
+    network is joined already.
     """
     config = flags.pop("config")
     line = flags["network"]
@@ -135,7 +136,7 @@ def _parse(
 
     values = collect_values(flags, config, Options, is_new_run=is_new_run)
     if line is not None:
-        use_join_line(context, line)
+        use_join_line(context, line, remember=not run.plan_only)
     return run, Options, values
 
 

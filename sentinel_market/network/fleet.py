@@ -36,8 +36,14 @@ class Funding:
 
 
 def plan_funding(chain: ChainClient, worker: Identity, wanted_stake: int | None) -> Funding:
-    """Read what a worker lacks. `wanted_stake` and the errors are those of `missing_stake`."""
-    added_stake = missing_stake(chain, chain.vault.get_account(worker.account), wanted_stake)
+    """Read what a worker lacks. `wanted_stake` and the errors are those of `missing_stake`.
+
+    A worker is staked only once. Stake that was withdrawn or lost since would go to a machine that is not trusted.
+    """
+    account = chain.vault.get_account(worker.account)
+    added_stake = missing_stake(chain, account, wanted_stake)
+    if account.hot_key:  # `add_stake` registers it between the approval and the stake, so only that can be left.
+        added_stake = min(added_stake, chain.token.allowance(worker.account))
     money = max(0, added_stake - chain.token.balance_of(worker.account))
     reserve = gas_reserve(chain)
     gas = {}

@@ -6,8 +6,11 @@ certificate. A home uses one network at a time.
 
 import re
 import ssl
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -92,11 +95,14 @@ def fetch_manifest(line: JoinLine) -> Manifest:
     return parse_manifest(content)
 
 
-def join_network(settings: Settings, text: str) -> Network:
+def join_network(settings: Settings, text: str, *, remember: bool = True) -> Network:
     """Check the network of a join line, save it as the home's network, and return it.
 
     A home may join the same network again, for example after the coordinator has moved to another address.
     It may leave a temporary network for any other, unless it is running that network itself.
+
+    Args:
+        remember: With False, nothing is saved. Pass the result to `visiting`.
 
     Raises:
         UserError: The line is wrong, the chain lacks the contracts, or the home has another network.
@@ -112,8 +118,18 @@ def join_network(settings: Settings, text: str) -> Network:
             network = replace(network, rpc=earlier.rpc)
     # Connecting checks that the chain has the contracts.
     ChainClient.connect(replace(network, rpc=settings.rpc or network.rpc)).close()
-    network.save(settings.network_file)
+    if remember:
+        network.save(settings.network_file)
     return network
+
+
+@contextmanager
+def visiting(settings: Settings, network: Network) -> Iterator[Settings]:
+    """Yield settings that use a network without joining it, as a dry run does."""
+    with TemporaryDirectory() as folder:
+        file = Path(folder, "network.json")
+        network.save(file)
+        yield replace(settings, network_file=file)
 
 
 def _is_same_network(earlier: Network, network: Network) -> bool:

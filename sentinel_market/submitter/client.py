@@ -66,7 +66,8 @@ class Client:
     Example:
         ```python
         with Client() as client:
-            quote = client.quote("HuggingFaceTB/SmolLM2-135M-Instruct", "chat.jsonl", Options(budget="5"))
+            options = Options(budget="5", allowed_workers="any")
+            quote = client.quote("HuggingFaceTB/SmolLM2-135M-Instruct", "chat.jsonl", options)
             print(quote)
             job = client.post(quote)
             for progress in job.follow():
@@ -157,6 +158,7 @@ class Client:
         options = options or Options()
         market = self._read_market()
         adapter = None
+        default_workers: tuple[str, ...] = ()
         if options.adapter and options.adapter.isdecimal():  # The adapter is named by the number of its job.
             history = self.job(int(options.adapter)).history()
             adapter = transfers.fetch_adapter(history)
@@ -166,11 +168,11 @@ class Client:
             elif not options.chat_template:
                 adapter = replace(adapter, warnings=(*adapter.warnings, UNKNOWN_TEMPLATE))
             # Workers read the adapter, so by default the new job allows only the workers that the earlier job allowed.
-            options = replace(options, allowed_workers=options.allowed_workers or history.job.terms.allowed_workers)
+            default_workers = history.job.terms.allowed_workers
         prepared = prepare_run(
             require_model_name(model), data, options, adapter=adapter, store=self._store, dry_run=dry_run
         )
-        return make_quote(prepared, market)
+        return make_quote(prepared, market, default_workers=default_workers)
 
     def quote_continuation(self, earlier: EarlierJob, *, dry_run: bool = False, **changes: Any) -> Quote:
         """Plan a job that continues from a checkpoint, with the same optimizer state and order of the data.
@@ -190,7 +192,7 @@ class Client:
         quote = quote_continuation(earlier, changes, self._read_market(), dry_run=dry_run)
         if dry_run and quote.pool and earlier.job:  # In a real run, `open_pool` checks this.
             require_lasting_checkpoint(earlier.job, earlier.job.time + quote.pool.seconds)
-        return quote
+        return replace(quote, has_audience=quote.has_audience or self._inherits_audience(quote, earlier))
 
     def read_checkpoint(self, folder: str | Path, *, best: bool = False) -> EarlierJob:
         """Read the checkpoint of a result folder. A missing optimizer state is first downloaded into it.
@@ -220,7 +222,7 @@ class Client:
         earlier = replace(earlier, spec=receipt.spec)
         if not earlier.start.false_updates:  # In a result of release 0.30, only the receipt shows the taint.
             earlier = replace(earlier, start=(read_receipt(start) or receipt).end)
-        return EarlierJob(**vars(earlier), allowed_workers=receipt.allowed_workers)
+        return EarlierJob(**vars(earlier), allowed_workers=receipt.allowed_workers, job_id=receipt.job_id)
 
     def request_funds(self, quote: Quote) -> None:
         """Make sure that the identity has the budget and gas. On a test network, the faucet tops them up.
@@ -292,7 +294,7 @@ class Client:
             ConfigError: The quote has no pool, the pool of the same request has paid for its job already, or the
                 checkpoint of the earlier job would expire before the pool does.
         """
-        _require_exact_quote(quote)
+        _require_postable(quote)
         if quote.pool is None:
             raise ConfigError('this quote has no pool; quote again with the options crowdfund="14d" and title')
         pool = self.find_pool(quote)
@@ -344,11 +346,12 @@ class Client:
             The handle of the job, which has `follow` and `result`.
 
         Raises:
-            ConfigError: The identity cannot pay, or it has paid for the same request already.
+            ConfigError: The identity cannot pay, it has paid for the same request already, or the data is private and
+                the quote lacks the option `allowed_workers`.
             JobRefusedError: The verifier did not accept the job. It is closed, and the whole budget is refunded.
             CoordinatorUnavailableError: The job is paid, but its upload failed. Call `post` again, or close the job.
         """
-        _require_exact_quote(quote)
+        _require_postable(quote)
         spec = with_base_digest(quote.spec, quote.source)
         if self._connection.sender.market.is_posting_job():  # Posting again could pay twice.
             raise ChainUnavailableError("a job that you posted earlier has not been mined yet; try again in a minute")
@@ -381,6 +384,20 @@ class Client:
         """Return a sentence for each job that `post` has closed, and whose remaining budget is still in escrow."""
         job_ids = sorted(self._connection.awaiting_refund)
         return [describe_refund(self.chain.market.get_job(job_id)) for job_id in job_ids]
+
+    def _inherits_audience(self, quote: Quote, earlier: EarlierJob) -> bool:
+        """Return whether this network's chain shows that the earlier job has given the same data to the same readers.
+
+        A result folder is no proof, because it may come from another network or from a stranger.
+        """
+        job = self.chain.market.find_job(earlier.job_id) if earlier.job_id else None
+        if job is None or not (job.is_accepted or earlier.poster == quote.request.market.submitter):
+            return False
+        is_same_data = (
+            job.terms.job_file == earlier.spec.digest() and quote.spec.data.digest == earlier.spec.data.digest
+        )
+        adds_backers = quote.pool is not None and self.chain.pools.find_pool(job) is None
+        return is_same_data and not adds_backers and set(job.terms.allowed_workers) == set(quote.terms.allowed_workers)
 
     def _add_optimizer_state(self, folder: Path, receipt: Receipt | EarlyReceipt) -> None:
         is_known = self.chain.market.find_job_id(receipt.job_number) == receipt.job_id
@@ -481,6 +498,7 @@ class Client:
         return self.chain.market.get_job(job_id)
 
 
-def _require_exact_quote(quote: Quote) -> None:
+def _require_postable(quote: Quote) -> None:
     if quote.report and quote.report.is_estimate:
         raise ConfigError("this quote has read only a sample of the data; quote again without dry_run")
+    quote.require_audience()

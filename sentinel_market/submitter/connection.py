@@ -69,10 +69,11 @@ class Connection:
     def key(self) -> SigningKey:
         """The decrypted cold key of the paying account. The first use may ask for the password."""
         name = self.identity.name
-        password = self.settings.password.read()
+        keystore = Keystore(self.settings.keys_dir)
+        password = keystore.read_password(name, self.settings.password)
         if password is None:
             password = getpass(f"Password of {name}: ")
-        return Keystore(self.settings.keys_dir).open_cold(name, password)
+        return keystore.open_cold(name, password)
 
     def is_own(self, job: Job) -> bool:
         """Return whether this identity has posted a job, as its submitter or as an organizer."""

@@ -304,6 +304,7 @@ class JobHandle:
             start=replace(start, false_updates=report.false_updates),
             blobs=blobs,
             job=job,
+            job_id=job.id,
             allowed_workers=job.terms.allowed_workers,
             poster=submitter.find_poster(self._connection.chain, job),
             absent_verifier=job.terms.verifier if is_absent and not is_finished else "",
@@ -340,7 +341,8 @@ class JobHandle:
     def _restore_files(self, job: Job) -> None:
         """Upload the job's files again if the coordinator has lost them."""
         job_file = self._store.read(job.terms.job_file)
-        if job.has_ended or job_file is None:
+        # Anybody can post a copy of a public job file, with other workers.
+        if job.has_ended or job_file is None or not self._connection.is_own(job):
             return
         coordinator = self._connection.coordinator
         spec = JobSpec.from_bytes(job_file)

@@ -14,6 +14,7 @@ from sentinel_market.protocol import job
 from sentinel_market.protocol.pool import MAX_TITLE_LENGTH, MODEL_REPO_PATTERN
 from sentinel_market.train.options import TrainOptions
 
+ANY_WORKER: Final = "any"
 _PARTIES: Final = "Workers and the verifier (on a network)"
 _PRICES: Final = "Prices (on a network)"
 _POOL: Final = "Open runs (on a network)"
@@ -33,7 +34,11 @@ Amount = Annotated[
 ]
 """A decimal string in the network's currency. A number is converted to a string."""
 _Address = Annotated[str, Field(pattern=r"^0x[0-9a-fA-F]{40}$", description="one address of 0x and 40 hex digits")]
-_Addresses = Annotated[Sequence[_Address], Field(description="a list of addresses, each of 0x and 40 hex digits")]
+_Workers = Annotated[
+    Sequence[Annotated[str, Field(pattern=r"^(any|0x[0-9a-fA-F]{40})$")]],
+    Field(description="a list of addresses, each of 0x and 40 hex digits, or any"),
+    BeforeValidator(lambda value: (ANY_WORKER,) if value == ANY_WORKER else value),
+]
 _Duration = Annotated[
     str, Field(pattern=r"^([1-9][0-9]{0,3}[dhm])?$", description="days, hours or minutes, such as 14d, 36h or 30m")
 ]
@@ -49,9 +54,10 @@ class Options(TrainOptions):
         ConfigError: A value has the wrong type, is out of range, or contradicts another.
     """
 
-    allowed_workers: _Addresses = option(
+    allowed_workers: _Workers = option(
         (),
-        "Restrict the job and its data to these workers. Default: any worker.",
+        "Workers that may join the job and read its data, or any. Unless the data is a public dataset of the Hub, "
+        "--yes and Python need this option. Default: any, if you confirm that.",
         group=_PARTIES,
         inherit="never",
         flag="--allow-workers",
@@ -181,8 +187,15 @@ class Options(TrainOptions):
         """The mode that a job with these options has."""
         return self.audit or "all"
 
+    @property
+    def listed_workers(self) -> tuple[str, ...]:
+        """The only workers that may join. It is empty if any worker may."""
+        return tuple(worker for worker in self.allowed_workers if worker != ANY_WORKER)
+
     def _find_conflicts(self) -> Iterator[str]:
         yield from super()._find_conflicts()
+        if self.listed_workers and ANY_WORKER in self.allowed_workers:
+            yield "--allow-workers has both any and addresses; remove one of them"
         yield from self._find_pool_conflicts()
         if self.compile:
             yield "--compile changes the bits of a step, which the verifier replays; remove it, or add --local"
@@ -203,8 +216,5 @@ class Options(TrainOptions):
             yield f"--model-repo is {self.model_repo!r}; name a repository of the Hub, as in alice/my-model"
         if not self.title.strip():
             yield '--crowdfund needs a title for its backers; add one, as in --title "An open code model"'
-        if self.allowed_workers:
-            yield (
-                "with --crowdfund, any worker may join and read the data; remove --allow-workers, and do not continue "
-                "a job that had it"
-            )
+        if self.listed_workers:
+            yield "with --crowdfund, any worker or backer can read the data; to agree, use --allow-workers any"

@@ -2,14 +2,14 @@
 
 import shlex
 from collections.abc import Callable, Collection, Mapping
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from getpass import getpass
 from pathlib import Path
 from typing import Any
 
 from sentinel_market.network.identity import choose_submitter, creating_keys
-from sentinel_market.network.join import join_network
+from sentinel_market.network.join import join_network, visiting
 from sentinel_market.network.keys import Keystore
 from sentinel_market.network.retry import retry_outages
 from sentinel_market.protocol.job import JobSpec
@@ -53,12 +53,16 @@ def tune_on_network(
         raise ConfigError(f"network is {network!r}; pass a join line or True, or leave out `network` and `key`")
     if options.budget is None and not (dry_run or options.crowdfund):
         raise ConfigError('a job on a network is paid without a confirmation; limit its cost, as with budget="5"')
-    if isinstance(network, str):
-        retry_outages(lambda: join_network(settings, network))
-    with Client(key, settings) as client:
+    with ExitStack() as cleanup:
+        if isinstance(network, str):
+            joined = retry_outages(partial(join_network, settings, network, remember=not dry_run))
+            if dry_run:
+                settings = cleanup.enter_context(visiting(settings, joined))
+        client = cleanup.enter_context(Client(key, settings))
         quote = client.quote(model, data, options, dry_run=dry_run)
         if dry_run:
             return quote
+        quote.require_audience()
         folder = choose_folder(quote, out)
         terminal.show_plan(quote, folder)
         if not key:

@@ -37,7 +37,8 @@ _NOT_IN_RESULT: Final = (
     *("data_weights", "validation", "map", "prompt", "completion", "encoding", "chat_template"),
     # These options concern only the machine or the metrics.
     *("microbatch_size", "compute_class", "compile", "device", "metrics", "metric_examples"),
-    # Keeping checkpoints changes no step.
+    # Neither a permission nor keeping checkpoints changes a step.
+    "allow_other_base",
     "save_steps",
     "save_total_limit",
 )
@@ -210,6 +211,12 @@ class TrainOptions(spec.Hyperparameters):
         group=MODEL,
         inherit="fixed",
         metavar="ADAPTER",
+    )
+    allow_other_base: bool = option(
+        False,
+        "Accept an --adapter that was trained on other base weights.",
+        group=MODEL,
+        inherit="fixed",
     )
     method: spec.Method | None = option(
         None,

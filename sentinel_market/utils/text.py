@@ -38,6 +38,14 @@ def format_gigabytes(size: float) -> str:
     return f"{math.ceil(size / 1e8) / 10:,.1f} GB"
 
 
+def format_size(size: float) -> str:
+    """Return a number of bytes in KB, MB or GB, rounded up."""
+    for unit, length in (("KB", 1e3), ("MB", 1e6)):
+        if size <= 999 * length:
+            return f"{math.ceil(size / length)} {unit}"
+    return format_gigabytes(size)
+
+
 def describe_shortage(resource: str, needed: int, available: int) -> str:
     """Return how many bytes of a resource, such as "disk", a job needs, and how many this machine lacks."""
     lacking = format_gigabytes(needed - available)

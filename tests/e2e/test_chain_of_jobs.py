@@ -53,15 +53,15 @@ def assert_started_from(job: int, adapter: str) -> None:
 
 
 def test_a_job_starts_from_the_adapter_of_a_job_or_of_peft() -> None:
-    train("tune base chats.jsonl --lora-rank 4 --out first")
+    train("tune base chats.jsonl --allow-workers any --lora-rank 4 --out first")
 
-    second = train("tune base chats.jsonl --adapter 1 --learning-rate 0.003 --out second")
+    second = train("tune base chats.jsonl --allow-workers any --adapter 1 --learning-rate 0.003 --out second")
     assert_started_from(2, "first")
 
     continued = train("job continue 2")
     assert continued["validation"][0]["loss"] == pytest.approx(second["validation"][-1]["loss"], abs=1e-4)
 
     write_peft_adapter(Path("plain"), Path("base"))
-    plain = train("tune base chats.jsonl --adapter plain")
+    plain = train("tune base chats.jsonl --allow-workers any --adapter plain")
     assert plain["validation"][-1]["loss"] < plain["validation"][0]["loss"]
     assert_started_from(4, "plain")

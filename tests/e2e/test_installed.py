@@ -165,6 +165,6 @@ def test_a_network_starts_on_hardhat_and_serves_its_page(folder: Path) -> None:
 def test_a_worker_joins_a_network_on_anvil_and_finishes_a_job(folder: Path) -> None:
     shutil.copy(ROOT / "examples" / "commands" / "train.jsonl", folder)
     with run_network() as join_line, run_worker(join_line):
-        options = ["--offline", "--steps", "4", "--yes", "--out", "my-model"]
+        options = ["--offline", "--steps", "4", "--allow-workers=any", "--yes", "--out", "my-model"]
         sentinel("tune", "tiny", "train.jsonl", "--network", join_line, *options)
         sentinel("model", "verify", "my-model", "--chain")

@@ -42,6 +42,7 @@ def test_unequal_machines_pass_every_audit_and_a_cheat_is_slashed(tmp_path: Path
 
         # The timeouts are long, because the quote has not seen the GPU.
         options = Options(
+            allowed_workers=["any"],
             steps=STEPS,
             batch_size=2,
             eval_sequences=1,

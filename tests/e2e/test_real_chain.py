@@ -96,6 +96,7 @@ def test_a_stranger_gets_from_the_join_line_to_pay(
         cleanup.callback(process.kill)
 
         tune = ["tune", "tiny", DATA, "--offline", "--network", line, "--steps", "10", "--out", "my-model", "--yes"]
+        tune.append("--allow-workers=any")
         chain = ChainClient.connect(load_network(operator.home / "network.json"))
         with connect_coordinator(chain) as coordinator:
             # The worker lists itself only after it has staked and measured its machine.

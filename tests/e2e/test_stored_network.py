@@ -95,7 +95,19 @@ def test_a_stored_network_has_all_that_it_had_and_finishes_new_jobs(
             assert read_record(Path("continued")).spec.start.checkpoint == read_record(Path("job")).checkpoint
 
             shared.chain.advance_time(400 * DAY)
-            submitter("tune", "small", "rows.jsonl", "--steps", 2, "--max-tokens", 3, "--out", "new", "--yes")
+            submitter(
+                "tune",
+                "small",
+                "rows.jsonl",
+                "--steps",
+                2,
+                "--max-tokens",
+                3,
+                "--out",
+                "new",
+                "--allow-workers=any",
+                "--yes",
+            )
         for name in ("continued", "new"):
             assert read_receipt(Path(name)).verdict.state == "success"
         for name in ("job", "continued", "new"):

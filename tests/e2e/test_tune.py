@@ -141,7 +141,7 @@ def test_one_replica_takes_muon_on_a_network_with_the_bits_of_its_local_run(
         network.wait_until_listed()
         tune = ("tune", "base", "rows.jsonl", "--steps", "14", "--optimizer", "muon", "--local-steps", "4", "--yes")
 
-        sentinel(*tune, "--round-seconds", "300", "--out", "remote")
+        sentinel(*tune, "--round-seconds", "300", "--allow-workers=any", "--out", "remote")
         sentinel(*tune, "--local", "--out", "alone")
 
         assert Path("alone", ADAPTER_FILE).read_bytes() == Path("remote", ADAPTER_FILE).read_bytes()
@@ -161,7 +161,7 @@ def test_jobs_on_a_network_are_refunded_pulled_and_continued(tmp_path: Path, mon
         network.wait_until_listed()
         Path("job.toml").write_text("price = 0.01\n")
         flags = ("--config", "job.toml", "--keep-history", "--yes", "--json")
-        audited = ("--audit", "all", *flags)
+        audited = ("--audit", "all", "--allow-workers=any", *flags)
         funds = network.reader.token.balance_of(account)
 
         first = json.loads(sentinel("tune", "base", "rows.jsonl", "--steps", "4", "--local-steps", "2", *audited))
@@ -177,7 +177,9 @@ def test_jobs_on_a_network_are_refunded_pulled_and_continued(tmp_path: Path, mon
         sentinel("model", "verify", "whole")
 
         prices = {"price": 0.01, "budget": 1}
-        result = sentinel_market.tune("base", "rows.jsonl", steps=2, network=True, out="python", **prices)
+        result = sentinel_market.tune(
+            "base", "rows.jsonl", steps=2, network=True, out="python", allowed_workers="any", **prices
+        )
         assert result.record.steps == 2
         assert result.record.provenance["job"] == "2"
         assert "(workers " in result.record.provenance["cost of the job"]

@@ -62,7 +62,16 @@ def run_job(folder: Path, stages: int, tune_arguments: Sequence[str]) -> tuple[R
             network.add_staked_party(name)
             start(name, "run", "worker", name, "--slot", str(stage))
         network.wait_until_listed()
-        options = ("--stages", str(stages), "--audit", "all", "--yes", "--out", str(folder / "result"))
+        options = (
+            "--stages",
+            str(stages),
+            "--audit",
+            "all",
+            "--allow-workers=any",
+            "--yes",
+            "--out",
+            str(folder / "result"),
+        )
         start(SUBMITTER, "tune", "stand-in/model", *tune_arguments, *options)
         while network.exit_code(SUBMITTER) is None:
             network.require_alive()

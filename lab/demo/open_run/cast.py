@@ -12,6 +12,7 @@ SLOTS: Final = 16
 JOB_OPTIONS: Final = {
     "replicas": SLOTS,
     "audit": "sample",
+    "allow-workers": "any",
     "crowdfund": "1d",
     "title": "A tiny model that reads the manual",
     "steps": 3000,

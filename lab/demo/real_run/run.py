@@ -44,6 +44,7 @@ from testbed.servers import find_postgres, find_seaweedfs, run_postgres, run_sea
 from testbed.shaping_proxy import ShapingProxy
 
 _POOL_OPTIONS: Final = (
+    "--allow-workers=any",
     "--crowdfund=1d",
     "--title=A small model that writes English",
     f"--replicas={REPLICAS}",

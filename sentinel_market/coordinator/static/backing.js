@@ -9,6 +9,7 @@ const REFUND_HELP = {
   expired: "Each backer withdraws its own pledge.",
   ended: "Each backer withdraws its share of the unspent budget, and again if more pay is returned.",
 };
+const HIGH_PRICES = "At these prices, only sentinel job pledge with --allow-high-prices takes a pledge.";
 const IS_LOCAL = ["localhost", "127.0.0.1", "[::1]"].includes(location.hostname);
 
 const takesPledges = ({ summary }) => summary.state === "funding" && !summary.problem;
@@ -95,6 +96,7 @@ function backerControls(run, session) {
   const label = element("label", { for: "amount" }, `Amount (the smallest pledge is ${run.min_pledge})`);
   const input = element("input", { id: "amount", inputmode: "decimal", autocomplete: "off", maxlength: 80 });
   const pledgeButton = actionButton(session, "pledge", `Pledge ${run.chain.symbol}`, { isPrimary: true });
+  const form = element("div", { class: "actions", "data-key": "pledge" }, label, input, pledgeButton);
   const isFunding = run.summary.state === "funding";
   const refundLabel = isFunding ? "Take my pledge back" : "Take my refund";
   const hasClaim = run.summary.state in REFUND_HELP && amount > 0n && !settled;
@@ -105,7 +107,7 @@ function backerControls(run, session) {
       ["Your pledge", backer.format(amount)],
       refunded > 0n && ["Refunded", backer.format(refunded)],
     ]),
-    takesPledges(run) && element("div", { class: "actions", "data-key": "pledge" }, label, input, pledgeButton),
+    takesPledges(run) && (run.prices.some((price) => price.is_high) ? note(HIGH_PRICES) : form),
     element(
       "div",
       { class: "actions" },

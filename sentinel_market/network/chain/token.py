@@ -18,6 +18,12 @@ class Token(ContractClient):
         """Return an account's wallet balance, in base units."""
         return int(self._reader.call(self.functions.balanceOf(account), block=block))
 
+    def allowance(self, account: str, spender: str | None = None) -> int:
+        """Return what a contract may still take from an account's wallet. None means the vault."""
+        return int(
+            self._reader.call(self.functions.allowance(account, spender or self._reader.addresses["StakeVault"]))
+        )
+
     def transfer(self, recipient: str, amount: int, *, once: bool = True) -> TransactionReceipt:
         """Send money from the sender's wallet. For `once`, see `Transactor.send`."""
         call = bind_in_range(self.functions.transfer, recipient, amount)
@@ -47,7 +53,7 @@ class Token(ContractClient):
         if balance < amount:
             values = {"sender": sender, "balance": balance, "needed": amount}
             raise build_rejection("ERC20InsufficientBalance", values, intent)
-        if self._reader.call(self.functions.allowance(sender, address)) < amount:
+        if self.allowance(sender, address) < amount:
             approval = self.functions.approve(address, amount)
             self._transactor.send(approval, intent=f"let the contract {address} take {exact_amount(amount)}")
         return False

@@ -20,6 +20,7 @@ from typing import Any, Final, Literal
 from sentinel_market.protocol.signing import CURVE_ORDER, SigningKey, to_checksum_address
 from sentinel_market.utils.errors import KeystoreError
 from sentinel_market.utils.files import describe_os_error, exists, find_lock_holder, lock_file, write_atomically
+from sentinel_market.utils.settings import PasswordSource
 
 Kind = Literal["hot", "cold"]
 NAME_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,31}")
@@ -110,6 +111,17 @@ class Keystore:
         files = [self.path(name, "hot"), *sorted(self.directory.glob(f"{name}.hot-0x*.json"))]
         return [self._read_address(file, name) for file in files]
 
+    def read_password(self, name: str, source: PasswordSource) -> str | None:
+        """Return an identity's password, or None if it has to be asked for.
+
+        The home's password file counts only for the keys that it opens, because an imported key has another password.
+        """
+        password = source.read()
+        if password is None or source.value is not None or source.file is not None:
+            return password
+        file = self.path(name, "cold")
+        return password if not exists(file) or self._decode_file(file, name, password) else None
+
     def open_hot(self, name: str, password: str) -> SigningKey:
         """Decrypt the hot key, without locking it."""
         return self._decrypt_file(self.path(name, "hot"), name, password)
@@ -190,22 +202,28 @@ class Keystore:
     def _read_address(self, file: Path, name: str) -> str:
         return _parse_address(self._read_encrypted(file, name), file)
 
-    def _decrypt_file(self, file: Path, name: str, password: str) -> SigningKey:
-        """Decrypt a key file. Raises a KeystoreError that names `file`."""
+    def _decode_file(self, file: Path, name: str, password: str) -> bytes | None:
+        """Return the secret in a key file, or None if the password is wrong."""
         from eth_keyfile.keyfile import decode_keyfile_json
 
         content = self._read_encrypted(file, name)
         try:
-            secret = bytes(decode_keyfile_json(content, password.encode("utf-8")))
+            return bytes(decode_keyfile_json(content, password.encode("utf-8")))
         except ValueError:  # The MAC does not match.
-            raise KeystoreError(f"wrong password for {file}; {_PASSWORD_FIX}") from None
+            return None
         except (KeyError, TypeError, NotImplementedError) as error:
             raise KeystoreError(f"{file} is damaged ({error}); restore it from a backup") from None
+
+    def _decrypt_file(self, file: Path, name: str, password: str) -> SigningKey:
+        """Decrypt a key file. Raises a KeystoreError that names `file`."""
+        secret = self._decode_file(file, name, password)
+        if secret is None:
+            raise KeystoreError(f"wrong password for {file}; {_PASSWORD_FIX}")
         try:
             key = SigningKey(secret)
         except ValueError:
             raise KeystoreError(f"{file} holds no valid key; restore it from a backup") from None
-        if key.address != _parse_address(content, file):
+        if key.address != self._read_address(file, name):
             raise KeystoreError(f"{file} holds a key that does not match its address; restore it from a backup")
         return key
 

@@ -84,11 +84,12 @@ class PoolReview:
         paragraphs.append("\n".join(_fill(note) for note in notes))
         return "\n\n".join(paragraphs)
 
-    def check_pledge(self, amount: int, *, earlier: int = 0) -> int:
+    def check_pledge(self, amount: int, *, earlier: int = 0, allow_high_prices: bool = False) -> int:
         """Return how much of an amount the pool takes. Raises ConfigError if it takes nothing.
 
         Args:
             earlier: What the same backer has pledged already.
+            allow_high_prices: Accept prices that are far above the network's, or cannot be compared with them.
         """
         pool = self.pool
         if pool.state != "funding":
@@ -111,6 +112,11 @@ class PoolReview:
         if amount == 0 or not (fills_pool or reaches_minimum):
             least = brief_amount(max(1, min(pool.min_pledge - earlier, pool.missing)), is_needed=True)
             raise ConfigError(f"{exact_amount(amount)} is too little for pool {pool.number}; pledge at least {least}")
+        if self.warnings and not allow_high_prices:
+            raise ConfigError(
+                f"nothing was pledged to pool {pool.number}. {' '.join(self.warnings)} To pledge anyway, add "
+                "--allow-high-prices (in Python, allow_high_prices=True)"
+            )
         return min(amount, pool.missing)
 
 

@@ -1,6 +1,5 @@
 """`PoolHandle`, with which organizers and backers follow, fund, continue and leave an open run."""
 
-import logging
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -19,8 +18,6 @@ from sentinel_market.utils.errors import (
     FatalError,
     RecoverableError,
 )
-
-log = logging.getLogger(__name__)
 
 
 class PoolHandle:
@@ -69,17 +66,18 @@ class PoolHandle:
         """
         return review_pool(self._connection.chain, self.number)
 
-    def pledge(self, amount: str) -> int:
-        """Back the open run. The warnings of `review` are logged. On a test network, the faucet adds funds.
+    def pledge(self, amount: str, *, allow_high_prices: bool = False) -> int:
+        """Back the open run. On a test network, the faucet adds funds.
 
         Args:
             amount: A decimal number in the network's currency, such as "12.5". The pool takes only what it lacks.
+            allow_high_prices: Pledge even if a price is over four times the network's, or cannot be compared with it.
 
         Returns:
             What was pledged, in base units.
 
         Raises:
-            ConfigError: The pool is unknown, full or closed, or the amount is wrong. Nothing was sent.
+            ConfigError: The pool is unknown, full, closed or overpriced, or the amount is wrong. Nothing was sent.
         """
         review = self.review()
         try:
@@ -87,9 +85,7 @@ class PoolHandle:
         except ValueError as error:
             raise ConfigError(str(error)) from None
         earlier = self._connection.chain.pools.get_pledge(self.number, self._connection.identity.account)
-        taken = review.check_pledge(wanted, earlier=earlier.amount)
-        for warning in review.warnings:
-            log.warning(warning)
+        taken = review.check_pledge(wanted, earlier=earlier.amount, allow_high_prices=allow_high_prices)
         require_funds(self._connection.chain, self._connection.identity, money=taken, needs_hot_key=False)
         return self._connection.sender.pools.pledge(review.pool, wanted)
 

@@ -180,7 +180,9 @@ def fetch_adapter(history: JobHistory) -> Adapter:
         warnings.append(history.report.describe_verdict())
     if job.recorded_steps < job.terms.steps:
         warnings.append(f"Job {job.number} has completed only {job.recorded_steps} of its {job.terms.steps} steps.")
-    return replace(Adapter.from_blobs(f"job {job.number}", history.spec.train_spec, blobs), warnings=tuple(warnings))
+    adapter = Adapter.from_blobs(f"job {job.number}", history.spec.train_spec, blobs)
+    false_updates = history.report_until(history.checkpoint_records[-1]).false_updates
+    return replace(adapter, warnings=tuple(warnings), false_updates=false_updates)
 
 
 def is_final_refusal(error: CoordinatorUnavailableError) -> bool:

@@ -154,7 +154,7 @@ def _standard_cost(workload: Workload, machine: Machine, hourly_price: int) -> f
 
 def find_exclusion(request: JobRequest, listing: Listing, classes: Sequence[ComputeClass]) -> Obstacle | None:
     """Return an obstacle if a machine cannot take the job with any settings. A worker needs only one of the classes."""
-    allowed = [account.lower() for account in request.options.allowed_workers]
+    allowed = [account.lower() for account in request.options.listed_workers]
     if listing.role == "worker" and allowed and listing.account.lower() not in allowed:
         return Obstacle("not among --allow-workers", "allow a worker that is online")
     if not request.market.serves_model(listing):

@@ -51,7 +51,7 @@ class PoolPlan:
             f"{brief_amount(self.min_pledge, is_needed=True)}. You pay only gas, and never hold their money.",
             f"The title, the description, the job file and these names are public for good: "
             f"{', '.join(self.proposal.sources) or 'none'}.",
-            "Backers can read the data, and publish the model.",
+            "Backers can publish the data and the model.",
         ]
 
 

@@ -53,7 +53,7 @@ def plan_job(request: JobRequest) -> JobPlan:
     """
     options = request.options
     market = request.market
-    if options.replicas == 1 or options.allowed_workers or len(market.list_online("worker")) >= options.replicas:
+    if options.replicas == 1 or options.listed_workers or len(market.list_online("worker")) >= options.replicas:
         return _choose_stages(request)
     with suppress(ConfigError):
         return _choose_stages(request)

@@ -247,7 +247,7 @@ def _parse_amount_option(options: Options, name: str) -> int | None:
 
 def parse_allowed_workers(options: Options) -> tuple[str, ...]:
     """Return the accounts of the option `allowed_workers`, with their checksums. Raises ConfigError."""
-    accounts = tuple(map(parse_address, options.allowed_workers))
+    accounts = tuple(map(parse_address, options.listed_workers))
     if ZERO_ADDRESS in accounts:
         raise ConfigError("allowed_workers contains the zero address; use a real account")
     if len(set(accounts)) < len(accounts):

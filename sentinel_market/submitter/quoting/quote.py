@@ -10,8 +10,9 @@ from sentinel_market.engine.values.tensors import digest_tensors
 from sentinel_market.estimates.sizes import download_bytes
 from sentinel_market.protocol.job import JobSpec, TokenizerSection
 from sentinel_market.protocol.market import Job, Terms
-from sentinel_market.submitter.options import Options
+from sentinel_market.submitter.options import ANY_WORKER, Options
 from sentinel_market.submitter.posting.tokenizer import pack_tokenizer
+from sentinel_market.submitter.quoting.audience import describe_readers, list_private_data
 from sentinel_market.submitter.quoting.audit_mode import plan_audited_job
 from sentinel_market.submitter.quoting.job_time import JobWorkload
 from sentinel_market.submitter.quoting.opening import PoolPlan, plan_pool, require_ended
@@ -25,6 +26,7 @@ from sentinel_market.train.planning.plan import PreparedRun, TrainPlan
 from sentinel_market.train.planning.prepare import complete_plan
 from sentinel_market.train.planning.summary import summarize
 from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import format_duration, format_gigabytes
 
 _MIN_COMPUTING_SHARE: Final = 0.1
@@ -46,6 +48,8 @@ class Quote(TrainPlan):
         plan: The machines behind the estimates.
         fingerprint: The digest of the user's request. Unlike the job file, it does not depend on who is online, so it
             recognizes a repeated command.
+        private_data: The names of the sources that are not public datasets of the Hub.
+        has_audience: Whether the user has stated who may read the data. Private data is not posted without that.
         earlier_job: The job on the network that this one continues, if any.
         pool: With the option `crowdfund`, the pool that is to pay for the job.
     """
@@ -55,6 +59,8 @@ class Quote(TrainPlan):
     terms: Terms
     plan: JobPlan
     fingerprint: str
+    private_data: tuple[str, ...]
+    has_audience: bool
     earlier_job: Job | None = field(default=None, repr=False)
     pool: PoolPlan | None = None
 
@@ -78,8 +84,24 @@ class Quote(TrainPlan):
         """The estimated duration once all workers are there and have loaded the model."""
         return self.plan.total_seconds
 
+    def describe_readers(self) -> str:
+        """Return a sentence that names the private data, and says who can read it."""
+        return describe_readers(self.private_data, self.terms, has_pool=self.pool is not None)
+
+    def require_audience(self) -> None:
+        """Raise ConfigError if the data is private, and the user has not stated who may read it."""
+        if self.has_audience or not self.private_data:
+            return
+        readers = self.describe_readers().removesuffix(".")
+        workers = ",".join(self.terms.allowed_workers) or ANY_WORKER
+        raise ConfigError(
+            f"nothing was sent, because the data is private. {readers}; to agree, add --allow-workers {workers} "
+            "(in Python, allowed_workers), or list the workers that you trust"
+        )
+
     def __str__(self) -> str:
         additions = describe_job(self.request, self.plan, self.terms, seconds=self.seconds)
+        additions["Data"].insert(0, self.describe_readers())
         if self.adapter is not None:
             additions["Model"].append("Whoever can read your data can read that adapter too.")
         if self.pool:
@@ -96,18 +118,25 @@ class EarlierJob(EarlierRun):
         job: The job on the network, or None if the checkpoint is from a result folder.
         blobs: The checkpoint. It is empty if the coordinator stores the checkpoint, and will copy it.
         allowed_workers: The only accounts that could read its data. It is empty if any worker could.
+        job_id: The id of the job that has trained it, or "" after a local run.
         poster: The account that may close the job: its submitter, or the organizer of its pool.
         absent_verifier: Its verifier, if that is out of contact or has refused it.
     """
 
     job: Job | None = field(default=None, repr=False)
     allowed_workers: tuple[str, ...] = ()
+    job_id: str = ""
     poster: str | None = None
     absent_verifier: str = ""
 
 
 def make_quote(
-    run: PreparedRun, market: MarketState, earlier: EarlierJob | None = None, *, derived: Collection[str] = ()
+    run: PreparedRun,
+    market: MarketState,
+    earlier: EarlierJob | None = None,
+    *,
+    derived: Collection[str] = (),
+    default_workers: tuple[str, ...] = (),
 ) -> Quote:
     """Choose the machines for a run that was prepared with the submitter's `Options`, and price it.
 
@@ -115,6 +144,7 @@ def make_quote(
         earlier: The checkpoint that the run continues, if any.
         derived: The options computed from that checkpoint. The fingerprint ignores them, because a repeated command
             may find a newer checkpoint.
+        default_workers: The only workers of the job whose weights the run starts from. Only the user may allow more.
 
     Raises:
         UserError: No machines that are online can take the job, an option is outside the network's bounds, or the
@@ -125,6 +155,9 @@ def make_quote(
     is_private = bool(restriction) or (model.is_pretrained and not model.is_on_hub)
     market = replace(market, is_model_private=is_private)
     request = JobRequest(**vars(run.request), market=market)
+    has_audience = bool(request.options.allowed_workers)
+    if not has_audience:
+        request = replace(request, options=replace(request.options, allowed_workers=default_workers))
     if earlier:
         request = replace(request, absent_verifier=earlier.absent_verifier, uploads_start=bool(earlier.blobs))
     options = request.options
@@ -149,6 +182,8 @@ def make_quote(
         terms=terms,
         plan=plan,
         fingerprint=_fingerprint(run, options, job, derived),
+        private_data=list_private_data(run.source),
+        has_audience=has_audience,
         earlier_job=job,
         pool=pool,
     )
@@ -158,13 +193,10 @@ def quote_continuation(
     earlier: EarlierJob, changes: Mapping[str, Any], market: MarketState, *, dry_run: bool = False
 ) -> Quote:
     """Quote a job that continues a checkpoint, with the earlier options apart from `changes`. Raises UserError."""
-    changes = dict(changes)
-    if not changes.get("allowed_workers"):  # Only the user may open the data to more workers.
-        changes["allowed_workers"] = earlier.allowed_workers
+    changes = {name: value for name, value in changes.items() if value or name != "allowed_workers"}
     derived = [name for name in ("steps", "learning_rate") if changes.get(name) is None]
-    return make_quote(
-        prepare_continuation(earlier, changes, Options, dry_run=dry_run), market, earlier, derived=derived
-    )
+    run = prepare_continuation(earlier, changes, Options, dry_run=dry_run)
+    return make_quote(run, market, earlier, derived=derived, default_workers=earlier.allowed_workers)
 
 
 def _fingerprint(run: PreparedRun, options: Options, earlier_job: Job | None, derived: Collection[str]) -> str:

@@ -15,7 +15,7 @@ from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, Marke
 from sentinel_market.submitter.quoting.traffic import estimate_traffic
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.text import format_count, format_duration, format_gigabytes
+from sentinel_market.utils.text import format_count, format_duration, format_size
 
 _EFFICIENT_SHARE: Final = 0.5
 """If the workers compute for less than this share of the time, the quote names their longest wait."""
@@ -29,11 +29,10 @@ def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: i
     """Return the sentences of each topic by its label. `seconds` is the estimated duration of the job."""
     spec = plan.spec
     market = request.market
-    readers = "the workers that you allow" if terms.allowed_workers else "any worker (see --allow-workers)"
     payment = "Backers pay that" if request.options.crowdfund else "You pay that now"
     topics: dict[str, list[str]] = {
         "Model": [],
-        "Data": [f"Your data can be read by the coordinator, the verifier and its judges, and {readers}."],
+        "Data": [],
         "Workers": [
             f"{terms.stages * terms.replicas} on {plan.workload.worker.device}, in the class {spec.describe_classes()}."
         ],
@@ -103,8 +102,8 @@ def _describe_traffic(plan: JobPlan, *, seconds: int) -> list[str]:
     return [
         f"A worker has about {traffic.worker.describe(seconds)}, "
         f"and the verifier {traffic.verifier.describe(seconds)}.",
-        f"You upload {format_gigabytes(own.up)} of data and download {format_gigabytes(own.down)}.",
-        f"The network's egress is {format_gigabytes(traffic.egress)}.",
+        f"You upload {format_size(own.up)} of data and download {format_size(own.down)}.",
+        f"The network's egress is {format_size(traffic.egress)}.",
     ]
 
 

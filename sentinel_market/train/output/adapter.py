@@ -82,6 +82,7 @@ class Adapter:
         source: The map and the templates of that run, if its folder has a record. They are untrusted too.
         chat_template: The template that was saved with it, or "".
         warnings: Sentences about its training that the user should read.
+        false_updates: See `StartSection`. A run that starts from a tainted adapter is tainted too.
     """
 
     name: str
@@ -91,6 +92,7 @@ class Adapter:
     source: RunSources = field(default_factory=RunSources, repr=False)
     chat_template: TemplateSource = ""
     warnings: tuple[str, ...] = ()
+    false_updates: int = 0
 
     @classmethod
     def from_blobs(cls, name: str, spec: TrainSpec, blobs: Sequence[Blob]) -> Adapter:
@@ -153,6 +155,7 @@ def read_adapter(name: str) -> Adapter:
         source=record.source if record else RunSources(),
         chat_template=chat_template,
         warnings=bound_warnings(record.warnings) if record else (),
+        false_updates=record.end.false_updates if record else 0,
     )
 
 

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from sentinel_market.engine.config.manifest import with_manifest
 from sentinel_market.engine.config.spec import ModelSection, TrainSpec
+from sentinel_market.engine.models.base_model import identify_weights
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.output.adapter import Adapter
@@ -41,20 +42,25 @@ def require_same_settings(asked: ModelSection, fitted: ModelSection, options: Tr
             raise ConfigError(f"{name} is set by the adapter and cannot be {getattr(options, name)}; remove it")
 
 
-def list_warnings(adapter: Adapter, fitted: ModelSection, options: TrainOptions) -> tuple[str, ...]:
-    """Return the warnings about an adapter that has the right shapes."""
+def check_base(adapter: Adapter, fitted: ModelSection, options: TrainOptions) -> tuple[str, ...]:
+    """Return the warnings about an adapter that has the right shapes.
+
+    Raises:
+        ConfigError: It was trained on other weights, and the options do not allow that.
+    """
     warnings = [f"About the adapter: {warning}" for warning in adapter.warnings]
     base = adapter.config.base_model_name_or_path or ""
     revision = adapter.config.revision
-    if adapter.spec is not None and fitted.is_on_hub:  # The digest of a folder is not known yet.
-        has_other_base = adapter.spec.model.digest != fitted.digest
-    else:
+    if adapter.spec is not None:
+        identified = fitted if fitted.is_on_hub else identify_weights(replace(fitted, digest=""))
+        has_other_base = adapter.spec.model.digest != identified.digest
+    else:  # `peft` records only a name.
         has_other_base = bool(base) and Path(base).name != Path(fitted.name).name
     if has_other_base:
-        warnings.append(
-            f"The adapter was trained on other weights ({escape_controls(Path(base).name[:200])}), and may not work "
-            "with this base model."
-        )
+        problem = f"adapter was trained on other weights ({escape_controls(Path(base).name[:200])})"
+        if not options.allow_other_base:
+            raise ConfigError(f"the {problem}; name that model and its --revision, or add --allow-other-base")
+        warnings.append(f"The {problem}, and may not work with this base model.")
     names_other_revision = base == fitted.name and revision not in (None, "", fitted.revision)
     if names_other_revision and options.revision is None:
         warnings.append(

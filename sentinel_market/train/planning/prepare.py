@@ -97,7 +97,7 @@ def prepare_run(
     if adapter is not None:
         fitted = fit_model(model, adapter)
         adapters.require_same_settings(model, fitted, options)
-        adapter_warnings += adapters.list_warnings(adapter, fitted, options)
+        adapter_warnings += adapters.check_base(adapter, fitted, options)
         model = fitted
     format_warnings = check_repeated_format(options, adapter.source) if adapter else []
 
@@ -176,8 +176,10 @@ def complete_plan(run: PreparedRun, spec: TrainSpec) -> TrainPlan:
     require_trainable_spec(spec)
     options = run.request.options
     if run.adapter is not None:  # The first checkpoint is made only now, because it depends on the number of stages.
+        false_updates = run.adapter.false_updates
         run = replace(run, start_blobs=adapters.make_start_blobs(spec, run.adapter))
-        spec = replace(spec, start=StartSection(checkpoint=digest_blob(run.start_blobs[-1])))
+        start = StartSection(checkpoint=digest_blob(run.start_blobs[-1]), false_updates=false_updates)
+        spec = replace(spec, start=start)
     warnings = [*run.warnings, *check_metrics(spec.model, run.samples, options)]
     has_adapter = bool(run.adapter or spec.start.steps)
     warnings += check_frozen_tokens(spec, run.untrained_tokens, has_adapter=has_adapter)

@@ -160,3 +160,13 @@ def test_a_fleet_that_is_interrupted_after_each_transaction_pays_once(
     assert [Path(worker["file"]).name for worker in workers] == ["fleet-1.env", "fleet-2.env"]
     money = [owner.read_money(name) for name in ("fleet", "fleet-1", "fleet-2")]
     assert money == [(80 * UNIT, 0), (0, 10 * UNIT), (0, 10 * UNIT)]
+
+
+def test_a_second_fleet_stakes_only_its_new_workers(owner: Owner) -> None:
+    owner.make_fleet("--workers", 1, "--yes")
+    owner.command("stake", "unbond", "fleet-1", 10)
+    owner.net.advance_time(owner.net.reader.deployment.slashable_period + 1)
+    owner.command("stake", "withdraw", "fleet-1")
+    assert "sentinel stake add fleet-1" in owner.make_fleet("--yes")
+    money = [owner.read_money(name) for name in ("fleet", "fleet-1", "fleet-2")]
+    assert money == [(90 * UNIT, 0), (0, 0), (0, 10 * UNIT)]

@@ -459,6 +459,7 @@ def test_a_submitter_needs_only_the_line(
     assert "contradicts" in member(*tune, "--network", market.line(), "--local", code=2).output
     member(*tune, "--network", market.line(), "--dry-run")
     assert not (member.home / "keys").exists()
+    assert not (member.home / "network.json").exists()
 
     refusal = member("join", market.line(), "--yes", code=2).output
     assert "can audit" in refusal

@@ -114,7 +114,7 @@ def test_twenty_open_jobs_finish_and_a_new_verifier_gets_work(
     market.net.chain.fund(network, gas=[account], amounts={account: UNIT})
 
     with Client(settings=settings) as client:
-        posted = client.post(client.quote(tiny_model(), chat_rows(40), Options(steps=1)))
+        posted = client.post(client.quote(tiny_model(), chat_rows(40), Options(steps=1, allowed_workers=["any"])))
         job = posted.history().job
 
     assert job.terms.verifier == newcomer.account

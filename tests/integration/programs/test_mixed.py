@@ -61,7 +61,7 @@ def test_each_worker_is_audited_in_its_class_and_a_cheat_in_each_is_slashed(mark
 
     with Client(settings=settings) as client:
         options = Options(replicas=3, local_steps=4, steps=600, batch_size=2, round_seconds=20, audit="all")
-        quote = client.quote(tiny_model(), chat_rows(40), options)
+        quote = client.quote(tiny_model(), chat_rows(40), replace(options, allowed_workers=["any"]))
         assert quote.spec.classes == [one_thread, portable_class()]
         job = client.post(quote)
         job_id = job.history().job.id

@@ -49,7 +49,7 @@ def test_a_worker_that_suits_the_terms_gets_the_slot_and_the_job_costs_its_quote
     market.net.chain.fund(network, gas=[account], amounts={account: UNIT})
 
     with Client(settings=settings) as client:
-        quote = client.quote(tiny_model(), chat_rows(40), Options(steps=4))
+        quote = client.quote(tiny_model(), chat_rows(40), Options(steps=4, allowed_workers=["any"]))
         posted = client.post(quote)
         list(posted.follow(0.3))
         job = posted.history().job

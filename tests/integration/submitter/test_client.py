@@ -58,7 +58,7 @@ from tests.unit.submitter.support import chat_rows, listing, write_rows
 
 pytestmark = pytest.mark.chain
 FUNDS = 5 * UNIT
-TUNE = ("tune", "some/model", "rows.jsonl", "--offline", "--yes", "--out", "model")
+TUNE = ("tune", "some/model", "rows.jsonl", "--offline", "--allow-workers=any", "--yes", "--out", "model")
 PRICES = {"gas_price": 3 * UNIT // 100, "storage_price": UNIT // 1000}
 
 
@@ -76,6 +76,8 @@ class Submitter:
         return self.market.coordinator
 
     def quote(self, options: Options | None = None) -> Quote:
+        options = options or Options()
+        options = replace(options, allowed_workers=options.allowed_workers or ["any"])
         return self.client.quote(tiny_model(), "rows.jsonl", options)
 
     def post(self, quote: Quote | None = None) -> JobHandle:
@@ -586,7 +588,7 @@ def test_several_workers_leave_a_job_without_data_and_finish_it_later(sam: Submi
 
 def test_a_job_is_not_continued_on_an_edited_base(sam: Submitter) -> None:
     base = shutil.copytree(tiny_model(), Path("base"))
-    sam.post(sam.client.quote(base, "rows.jsonl"))
+    sam.post(sam.client.quote(base, "rows.jsonl", Options(allowed_workers=["any"])))
     assert sam.client.job(1).fetch_checkpoint().start.steps == 0
 
     tokenizer = json.loads((base / "tokenizer.json").read_text())
@@ -772,7 +774,8 @@ def test_wsd_is_extended_to_the_bits_of_one_run_and_a_second_stage_keeps_the_opt
     Path("b.txt").write_text(" ".join(map(hex, range(300))))
     recipe: dict[str, Any] = {"schedule": "wsd", "warmup_steps": 1, "batch_size": 2, "bits": 8, "validation": 0}
     recipe["local_steps"] = 2
-    quote = sam.client.quote("base", "a.txt", Options(**recipe, steps=6, round_seconds=300, keep_history=True))
+    options = Options(**recipe, steps=6, round_seconds=300, keep_history=True, allowed_workers=["any"])
+    quote = sam.client.quote("base", "a.txt", options)
     sam.market.start_verifier(sam.verifier)
     sam.market.start_worker(sam.worker)
     list(sam.post(quote).follow(interval=0.5))
@@ -787,7 +790,21 @@ def test_wsd_is_extended_to_the_bits_of_one_run_and_a_second_stage_keeps_the_opt
     assert read_state("extended").digest() == whole.digest()
 
     Path("a.txt").unlink()
-    sentinel("job", "continue", "2", "--data", "b.txt", "--seq-len", "64", "--steps", "2", "--yes", "--out", "second")
+    sentinel(
+        "job",
+        "continue",
+        "2",
+        "--data",
+        "b.txt",
+        "--seq-len",
+        "64",
+        "--steps",
+        "2",
+        "--allow-workers=any",
+        "--yes",
+        "--out",
+        "second",
+    )
     sentinel("model", "verify", "second", "--chain")
     stage = {"data": "b.txt", "seq_len": 64, "steps": 2}
     local = train_locally(plan_continuation(sam.client.read_checkpoint("whole"), stage), "local")

@@ -41,7 +41,7 @@ from tests.integration.submitter.test_client import FUNDS, Submitter, sam, senti
 
 pytestmark = pytest.mark.chain
 DAY = 86_400
-OPEN: dict[str, Any] = {"crowdfund": "2d", "title": "Sums", "audit": "sample"}
+OPEN: dict[str, Any] = {"crowdfund": "2d", "title": "Sums", "audit": "sample", "allowed_workers": ["any"]}
 
 
 @pytest.fixture
@@ -166,19 +166,28 @@ def test_a_pledge_that_cannot_succeed_sends_no_transaction(organizer: Submitter)
             ("5", "7", f"send 2 TEST to {account}"),
             ("6", "1", "no pool 6"),
         ]:
-            assert reason in words(sentinel("job", "pledge", number, amount, "--yes", code=2))
+            assert reason in words(sentinel("job", "pledge", number, amount, "--allow-high-prices", "--yes", code=2))
             with Client() as backer, pytest.raises(ConfigError, match=reason):
-                backer.pool(int(number)).pledge(amount)
+                backer.pool(int(number)).pledge(amount, allow_high_prices=True)
         assert chain.reader.w3.eth.get_transaction_count(account) == 0  # type: ignore[arg-type]
 
 
-def test_a_backer_is_warned_of_high_prices_and_fees(organizer: Submitter) -> None:
+def test_high_prices_and_fees_are_named_and_get_a_pledge_only_by_name(organizer: Submitter) -> None:
     quote = organizer.quote(Options(**OPEN))
     greedy = replace(quote.terms, price=UNIT // 10, start_fee=UNIT, storage_fee=UNIT)
     assert quote.pool is not None
     organizer.client.open_pool(replace(quote, terms=greedy, pool=replace(quote.pool, min_pledge=UNIT)))
     with as_backer(organizer):
         review = words(sentinel("job", "pledge", "1"))
+        assert "--allow-high-prices" in sentinel("job", "pledge", "1", "1", "--yes", code=2)
+        with Client() as client:
+            with pytest.raises(ConfigError, match="allow_high_prices"):
+                client.pool(1).pledge("1")
+            assert read_pool(organizer).pledged == 0
+            with patch("sentinel_market.submitter.pools.backing.compare_prices", return_value=[]):
+                assert "cannot be compared" in words(sentinel("job", "pledge", "1", "1", "--yes", code=2))
+        sentinel("job", "pledge", "1", "1", "--allow-high-prices", "--yes")
+        assert read_pool(organizer).pledged == UNIT
     assert [name for name in ("workers", "verifier", "start fee", "storage fee") if f"for the {name} is" in review] == [
         "workers",
         "start fee",

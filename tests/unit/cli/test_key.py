@@ -7,7 +7,9 @@ import pytest
 
 from sentinel_market.network.identity import choose_submitter, require_submitter
 from sentinel_market.network.keys import Keystore
+from sentinel_market.submitter.connection import Connection
 from sentinel_market.utils.errors import ConfigError, KeystoreError
+from sentinel_market.utils.settings import Settings
 from tests.support.command_line import PASSWORD, CommandLine
 
 SECRET = "ac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae784d7bf4f2ff80"
@@ -72,3 +74,50 @@ def test_a_key_among_the_arguments_is_refused_and_not_repeated(sentinel: Command
     output = sentinel("key", "import", *arguments, answer=SECRET, code=2).output
     assert "a name" in output
     assert SECRET[:8] not in output
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "key new wallet 0x{}",
+        "key new wallet {} --json",
+        "status 0x{}",
+        "send all 0x{}",
+        "join {}",
+        "job pull 0x{}",
+        "tune model data --steps={}",
+    ],
+)
+@pytest.mark.parametrize("secret", [SECRET, SECRET[:-1].upper()])
+def test_no_error_or_traceback_repeats_a_pasted_key(sentinel: CommandLine, line: str, secret: str) -> None:
+    sentinel("key", "new", "worker", "--light")
+    output = sentinel(*line.format(secret).split(), code=2, SENTINEL_DEBUG="1").output
+    assert "<hidden" in output
+    assert SECRET[8:24] not in output.lower()
+
+
+def test_a_key_in_a_setting_is_hidden_and_an_address_is_not(sentinel: CommandLine) -> None:
+    assert SECRET[8:24] not in sentinel("key", "list", code=2, SENTINEL_LOG_FORMAT=SECRET).output
+    assert ACCOUNT in sentinel("key", "new", "wallet", ACCOUNT, SECRET, code=2).output
+
+
+def test_an_imported_key_never_gets_the_password_beside_it_and_still_opens(
+    sentinel: CommandLine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sentinel_market.network.keys.keystore.SCRYPT_N", 2)
+    keystore, settings = Keystore(sentinel.home / "keys"), Settings.from_home(sentinel.home)
+    keystore.create("worker", "stored")
+    settings.home_password_file.write_text("stored\n")
+    (sentinel.home / "other").write_text("also stored\n")
+    for variables in (
+        {"SENTINEL_PASSWORD": None},
+        {"SENTINEL_PASSWORD": "stored"},
+        {"SENTINEL_PASSWORD": None, "SENTINEL_PASSWORD_FILE": str(sentinel.home / "other")},
+    ):
+        assert "SENTINEL_PASSWORD" in sentinel("key", "import", "wallet", answer=SECRET, code=2, **variables).output
+        assert not keystore.has("wallet")
+
+    sentinel("key", "import", "wallet", answer=SECRET)
+    assert keystore.read_password("worker", settings.password) == "stored"
+    monkeypatch.setattr("sentinel_market.submitter.connection.getpass", lambda _: PASSWORD)
+    assert Connection("wallet", settings).key.address == ACCOUNT

@@ -106,7 +106,8 @@ def test_the_summary_says_what_a_person_must_know(base: Path) -> None:
     for part in (
         "LoRA",
         "Read 400 rows",
-        "--allow-workers",
+        "any worker can read the list",
+        "KB of data",
         VERIFIERS[1],
         "a backdoor could slip through",
         "At most",

@@ -1,6 +1,7 @@
 """A job that starts from an adapter: its first checkpoint, and what is refused."""
 
 import json
+import shutil
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ from sentinel_market.submitter import Options, Quote
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.output.store import RunStore
 from sentinel_market.train.output.weights import ADAPTER_CONFIG_FILE, ADAPTER_FILE
-from sentinel_market.train.planning.adapter import inherit_options, list_warnings
+from sentinel_market.train.planning.adapter import check_base, inherit_options
 from sentinel_market.train.planning.prepare import with_base_digest
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
@@ -149,7 +150,10 @@ def test_an_unknown_feature_is_refused(base: Path, tmp_path: Path, settings: dic
 def test_mistakes_are_named(base: Path, tmp_path: Path) -> None:
     adapter = tmp_path / "adapter"
     write_peft_adapter(adapter, base)
-    assert f"({base.name})" in quote(write_base(tmp_path / "twin"), adapter).warnings[0]
+    twin = write_base(tmp_path / "twin")
+    with pytest.raises(ConfigError, match=rf"\({base.name}\).*--allow-other-base"):
+        quote(twin, adapter)
+    assert f"({base.name})" in quote(twin, adapter, allow_other_base=True).warnings[0]
     with pytest.raises(ConfigError, match=r"q_proj\.lora_B"):
         quote(write_base(tmp_path / "other", "mistral"), adapter)
     for name, value in (("lora_rank", 4), ("method", "full"), ("target_modules", ["o_proj"])):
@@ -178,11 +182,29 @@ def test_only_an_own_job_chooses_the_revision_and_a_digest_tells_other_weights(b
     adapter = replace(quoted.adapter, config=config, spec=spec)
 
     assert inherit_options(Options(), adapter, model.name, store).revision is None
-    (warning,) = list_warnings(adapter, model, Options())
+    (warning,) = check_base(adapter, model, Options())
     assert "refs/pr/7" in warning
 
     store.save(spec, quoted.source, quoted.data)
     options = inherit_options(Options(), adapter, model.name, store)
     assert options.revision == COMMIT
-    assert not list_warnings(adapter, replace(model, name="a/mirror"), options)
-    assert list_warnings(adapter, replace(model, digest="e" * 64), options)
+    assert not check_base(adapter, replace(model, name="a/mirror"), options)
+    with pytest.raises(ConfigError, match="other weights"):
+        check_base(adapter, replace(model, digest="e" * 64), options)
+
+
+def test_the_weights_of_a_folder_decide_and_not_its_name(tmp_path: Path) -> None:
+    result = make_result(tmp_path, "llama-3.2", "lora", False)
+    assert not quote(shutil.copytree(tmp_path / "base", tmp_path / "renamed"), result.folder).warnings
+    with (tmp_path / "base" / "model.safetensors").open("r+b") as file:
+        file.seek(-4, 2)
+        file.write(bytes(4))
+    with pytest.raises(ConfigError, match="other weights"):
+        quote(tmp_path / "base", result.folder)
+
+
+def test_a_run_from_a_tainted_adapter_is_tainted(tmp_path: Path) -> None:
+    result = make_result(tmp_path, "llama-3.2", "lora", False)
+    record = result.record.model_copy(update={"end": replace(result.record.end, false_updates=2)})
+    (result.folder / "run.json").write_text(record.model_dump_json())
+    assert quote(tmp_path / "base", result.folder).spec.start.false_updates == 2
