@@ -93,7 +93,10 @@ def fund_pool(people: People, pool: Pool, tell: Tell) -> None:
     def pledge(*names: str) -> None:
         for name in names:
             amount = format_amount(pool.target * BACKERS[name] // 100)
-            people.start(name, "job", "pledge", POOL, amount, "--network", people.join_line, "--yes")
+            # A tiny model mostly waits, so its steps can cost many times the network's price.
+            people.start(
+                name, "job", "pledge", POOL, amount, "--network", people.join_line, "--allow-high-prices", "--yes"
+            )
         for name in names:
             people.finish(name)
             tell(f"{name} pledges {show_amount(_get_pledge(people, name))}.")
