@@ -139,7 +139,7 @@ def start_run(organizer: Submitter, **options: Any) -> tuple[Job, Program]:
     organizer.client.open_pool(quote)
     for name, amount in zip(BACKERS, (quote.budget // 3, quote.budget), strict=True):
         with as_backer(organizer, name):
-            sentinel("job", "pledge", "1", format_amount(amount), "--yes")
+            sentinel("job", "pledge", "1", format_amount(amount), "--allow-high-prices", "--yes")
     return organizer.client.post(quote).history().job, verifier
 
 

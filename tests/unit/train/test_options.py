@@ -53,7 +53,7 @@ def test_one_declaration_gives_a_flag_a_help_and_a_range() -> None:
         Trial(z_loss=2)
 
 
-@pytest.mark.parametrize(("command", "count"), [(tune, 22), (continue_job, 20)])
+@pytest.mark.parametrize(("command", "count"), [(tune, 23), (continue_job, 21)])
 def test_the_help_has_the_main_flags_and_points_to_all(command: click.Command, count: int) -> None:
     def read_flags(help_flag: str) -> set[str]:
         output = CliRunner().invoke(command, [help_flag]).output

@@ -110,7 +110,7 @@ def test_the_coordinators_share_of_the_smallest_pledge_pays_for_a_download(opene
 def test_nobody_can_back_a_swarm_whose_cheats_cannot_be_slashed(opened: Quote) -> None:
     pool = Mock(state="funding", missing=1, min_pledge=1)
     sampled = replace(opened.spec, verification=replace(opened.spec.verification, audit="sample"))
-    review = PoolReview(pool=pool, spec=sampled, proposal=Mock(), prices=(), can_slash=False)
+    review = PoolReview(pool=pool, spec=sampled, proposal=Mock(), prices=(Mock(is_high=False),), can_slash=False)
     assert replace(review, spec=opened.spec).check_pledge(1) == replace(review, can_slash=True).check_pledge(1) == 1
     with pytest.raises(ConfigError, match="does not slash"):
         review.check_pledge(1)
