@@ -317,7 +317,7 @@ def test_a_follower_leaves_the_upload_of_a_continuation_to_the_next_try(
     first, checkpoint = sam.quote(Options(steps=100)), b"a checkpoint"
     start = StartSection(checkpoint=digest_blob(checkpoint), steps=2, sequences=6)
     earlier = EarlierJob(spec=first.spec, source=first.source, data=first.data, start=start, blobs=(checkpoint,))
-    quote = sam.client.quote_continuation(earlier)
+    quote = sam.client.quote_continuation(earlier, allowed_workers="any")
     sam.coordinator.stop()
     with monkeypatch.context() as patch, pytest.raises(CoordinatorUnavailableError):
         patch.setattr("sentinel_market.submitter.posting.transfers._UPLOAD_ATTEMPTS", 1)
