@@ -1,9 +1,11 @@
 """Private rows reach a network only after the user has agreed to their readers, or has named them."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 from click.testing import CliRunner
@@ -103,3 +105,17 @@ def test_a_continuation_inherits_its_readers_only_for_the_same_data_on_the_same_
 
     interrupted("job", "continue", "1", "--yes")
     assert sam.client.job(2).history().job.terms.allowed_workers == workers
+
+
+def test_following_a_strangers_copy_of_a_job_uploads_nothing(sam: Submitter) -> None:
+    terms = sam.post(sam.quote(Options(allowed_workers=[sam.worker.account]))).history().job.terms
+    sam.market.submitter.cold_chain.market.post_job(replace(terms, allowed_workers=()), bytes(32))
+    with (
+        patch("sentinel_market.network.transport.client.CoordinatorClient.has_blob", return_value=False),
+        patch("sentinel_market.submitter.posting.transfers.upload_files") as upload,
+    ):
+        with suppress(ConfigError):
+            next(sam.client.job(2).follow())
+        upload.assert_not_called()
+        next(sam.client.job(1).follow())
+        upload.assert_called_once()
