@@ -64,7 +64,7 @@ def run_with_flip(market: Market, client: Client, kind: str, *, slot: int = 0, *
         steps = 3 * LOCAL_STEPS * replicas
         times = {"round_seconds": 10, "step_seconds": 300, "timeout_seconds": 300}
         options = Options(steps=steps, local_steps=LOCAL_STEPS, batch_size=2, eval_sequences=1, **times, **shape)
-        quote = client.quote(tiny_model(), chat_rows(40), options)
+        quote = client.quote(tiny_model(), chat_rows(40), replace(options, allowed_workers=["any"]))
         job = client.post(quote)
         job_id = job.history().job.id
         market.wait_until(lambda: market.job(job_id).slots[slot].newest)
