@@ -70,8 +70,8 @@ def read_service_password(settings: Settings) -> str:
     is_from_environment = settings.password.value is not None
     if password is None or is_from_environment:
         raise ConfigError(
-            f"a service reads the password from a file; write it to {settings.home_password_file}, run `chmod 600` "
-            "on that, and unset SENTINEL_PASSWORD"
+            f"a service reads the password from a file; write it to one outside {settings.home}, run `chmod 600` on "
+            "that, and set SENTINEL_PASSWORD_FILE to its path instead of SENTINEL_PASSWORD"
         )
     return password
 

@@ -155,7 +155,7 @@ def make_quote(
     is_private = bool(restriction) or (model.is_pretrained and not model.is_on_hub)
     market = replace(market, is_model_private=is_private)
     request = JobRequest(**vars(run.request), market=market)
-    has_audience = bool(request.options.allowed_workers)
+    has_audience = bool(request.options.allowed_workers)  # This comes first, because a default is no consent.
     if not has_audience:
         request = replace(request, options=replace(request.options, allowed_workers=default_workers))
     if earlier:

@@ -5,7 +5,8 @@ from pathlib import Path
 
 from sentinel_market.engine.config.manifest import with_manifest
 from sentinel_market.engine.config.spec import ModelSection, TrainSpec
-from sentinel_market.engine.models.base_model import identify_weights
+from sentinel_market.engine.models.base_model import has_weights
+from sentinel_market.engine.models.folder import describe_folder
 from sentinel_market.engine.steps.checkpoint import Checkpoint
 from sentinel_market.train.options import TrainOptions
 from sentinel_market.train.output.adapter import Adapter
@@ -52,8 +53,9 @@ def check_base(adapter: Adapter, fitted: ModelSection, options: TrainOptions) ->
     base = adapter.config.base_model_name_or_path or ""
     revision = adapter.config.revision
     if adapter.spec is not None:
-        identified = fitted if fitted.is_on_hub else identify_weights(replace(fitted, digest=""))
-        has_other_base = adapter.spec.model.digest != identified.digest
+        is_folder = not fitted.is_on_hub and has_weights(fitted)  # A dry run must not copy its weights to the store.
+        digest = describe_folder(Path(fitted.name), fitted.name).digest if is_folder else fitted.digest
+        has_other_base = adapter.spec.model.digest != digest
     else:  # `peft` records only a name.
         has_other_base = bool(base) and Path(base).name != Path(fitted.name).name
     if has_other_base:

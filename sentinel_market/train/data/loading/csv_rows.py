@@ -20,7 +20,7 @@ TABLE: Final = re.compile(
 )
 """This matches a header with at least two rows, if each of the first 100 rows has its delimiter."""
 # This matches a TSV cell that starts with a quotation mark, but is not a properly quoted CSV cell.
-_MISQUOTED_CELL: Final = re.compile(r'(?:^|\t)"(?!(?:[^"\t\n]|"")*+"(?:\t|$))', re.MULTILINE)
+_MISQUOTED_CELL: Final = re.compile(r'(?:^|\t)"(?!(?:[^"]|"")*+"(?:\t|$))', re.MULTILINE)
 
 
 def read_csv(path: Path, chunks: list[str], *, is_tsv: bool) -> Iterator[Row]:
@@ -60,11 +60,12 @@ def read_csv(path: Path, chunks: list[str], *, is_tsv: bool) -> Iterator[Row]:
 
 
 def _read_records(path: Path, chunks: list[str], *, is_tsv: bool) -> Iterator[tuple[int, list[str]]]:
-    """Yield each record's first line number and its cells. CSV has the most frequent delimiter of its header."""
+    """Yield each record's first line number and its cells. CSV has its header's most frequent delimiter by default."""
     csv.field_size_limit(2**31 - 1)
-    chunks[0] = re.sub(r'\A"?sep=[,;\t|].*', "", chunks[0])  # This line is for Excel. The others keep their numbers.
+    declared = re.match(r'"?sep=([,;\t|]).*', chunks[0])  # This line is for Excel. The others keep their numbers.
+    chunks[0] = chunks[0].removeprefix(declared[0] if declared else "")
     header = chunks[0].lstrip().partition("\n")[0]
-    delimiter = "\t" if is_tsv else max(",;\t|", key=header.count)
+    delimiter = "\t" if is_tsv else max(declared[1] if declared else ",;\t|", key=header.count)
     separator = f"{delimiter} " if f"{delimiter} " in header else delimiter
     reader = csv.reader(
         _lines(chunks),

@@ -46,8 +46,8 @@ _METADATA: Final = re.compile(r"title|author|source|subset|lang(uage)?|licen[cs]
 """Corpora describe their texts in these columns. Their cells cannot be told from short answers."""
 _WORDS: Final = re.compile(r"(?s)(?=.*?[^\W\d_])(.*\s.*|[^\d/:_]+)")
 """This matches words or code, but not a number, a date, an id or a URL."""
-_SENTENCE: Final = re.compile(r"(?s)(?![{[])(\S++\s++){4}.+")
-"""This matches at least five words, but not JSON, in which corpora keep their metadata."""
+_SENTENCE: Final = re.compile(r"(?s)(?![{[])(\S++\s++){2}.+")
+"""This matches at least three words, but not JSON, in which corpora keep their metadata."""
 _MAX_PROMPT_CHARACTERS: Final = 500
 """A longer text is taken for a document. Only a sentence next to it can be an answer."""
 _TURNS_ADVICE: Final = 'put each whole chat into one row, as {"messages": [...]}'
@@ -95,7 +95,7 @@ def explain_skipped_answers(rows: Sequence[Row], column_map: ColumnMap) -> str:
             is_explained = column in layout or column in column_map.ignored or _METADATA.fullmatch(column)
             if not is_explained and _may_be_answer(row[column], str(row[main])):
                 cells[column].append(str(row[column]))
-                if len(cells[column]) > max(2, len(rows) / 2) and len(set(cells[column])) > 1:
+                if len(cells[column]) > max(1, len(rows) / 2) and len(set(cells[column])) > 1:
                     return _explain_skipped(column)
     return ""
 

@@ -59,6 +59,8 @@ def with_cells(text, column, cells):
         with_cells("Line", "who", ["caller", "operator"] * 3),
         with_cells("Note", "slots", [{"room": number} for number in range(4)]),
         with_cells(PAGE, "gist", [f"It tells us of river {number}." for number in range(4)]),
+        with_cells(PAGE, "query", [f"SELECT a FROM t{number}" for number in range(4)]),
+        with_cells("Count the rows of table", "statement", ["SELECT 1", "SELECT 2"]),
         [{"messages": [user("a"), assistant("b"), user("c")], "gold": f"It is {number}."} for number in range(4)],
     ],
     ids=lambda rows: list(rows[0])[-1],
@@ -194,6 +196,7 @@ REFUSED = {
     ),
     "ditto.csv": ('prompt;completion\na;b\nc;"\nd;"\n', "line 3 of {} seems to have a stray"),
     "first.csv": (HEADER + '"a,b\nc,d\ne 7",f\n', "line 2 of {} seems to have a stray"),
+    "code.tsv": ('prompt\tcompletion\nloop\t"for x in y:\n\tprint(x)"\n', "line 2 of {} seems to have a stray"),
     "later.csv": (HEADER + 'a,"b\nc"\nd,"e\nf,g\nh,i\nj,7"\n', "line 4 of {} seems to have a stray"),
     "comma.csv": ("prompt,completion,note\na,b,\nHi, you,c,\n", "line 3 of {} does not fit the header"),
     "padded.csv": ("prompt,completion,\na,b,\nHi, you,c\n", "line 3 of {} does not fit the header"),
@@ -231,6 +234,7 @@ def test_a_damaged_or_mistaken_file_is_refused_with_its_cause(name):
 
 READ = {
     "hint.csv": "sep=;\r\n" + table(delimiter=";"),
+    "hint_and_commas.csv": "sep=;\n" + table([row | {"a, b, c, d": 1} for row in ROWS], delimiter=";"),
     "hint.tsv": "sep=\t\n" + table(delimiter="\t"),
     "padded.csv": table().replace("\n", ",\n") + ",,\n \n",
     "records.json": FRAME.to_json(orient="records"),
