@@ -130,7 +130,7 @@ def verify(context: CommandContext, folder: Path, *, chain: bool) -> int:
 @click.option(
     "--dtype",
     type=click.Choice(["float32", "bfloat16", "float16"]),
-    help="Data type of the merged weights. Default: that of the base model.",
+    help="Data type of the merged weights. Default: that of the base model, unless it would round training away.",
 )
 @base_option
 def merge_adapter(
@@ -138,12 +138,12 @@ def merge_adapter(
 ) -> None:
     """Merge a LoRA adapter into its base model, and save the result to a new directory."""
     from sentinel_market.train.output.merge import merge_result
-    from sentinel_market.train.output.record import usage_hint
+    from sentinel_market.train.output.record import describe_merged_type, usage_hint
 
     record = merge_result(folder, out, base, dtype=dtype)
     context.print_result(
-        {"folder": str(out), "files": list(record.files)},
-        f"The merged model is in {out}.\n{usage_hint(out)}",
+        {"folder": str(out), "files": list(record.files), "dtype": record.weight_type},
+        f"The merged model is in {out}.\n{describe_merged_type(record)}\n{usage_hint(out)}",
     )
 
 

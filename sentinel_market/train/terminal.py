@@ -19,7 +19,7 @@ from rich.text import Text
 
 from sentinel_market.train.evaluation.progress import TrainProgress, describe_changes
 from sentinel_market.train.evaluation.task_metrics import AnswerComparison
-from sentinel_market.train.output.record import BEST_FOLDER, RunRecord, TaskMetric, usage_hint
+from sentinel_market.train.output.record import BEST_FOLDER, RunRecord, TaskMetric, describe_merged_type, usage_hint
 from sentinel_market.train.planning.plan import TrainPlan
 from sentinel_market.train.planning.summary import LABEL_COLUMNS
 from sentinel_market.utils.text import escape_controls
@@ -62,6 +62,8 @@ class Terminal:
             self.print_paragraph(warning)
         total_steps = record.spec.start.steps + record.spec.training.steps
         self.print(f"The model after step {record.end.steps} of {total_steps} is in {folder}")
+        if record.merged:
+            self.print(describe_merged_type(record))
         if record.model.is_lora and not record.model.is_on_hub:
             self.print_paragraph("If you share adapter_config.json, it reveals the absolute path of the base model.")
         if record.has_best:

@@ -9,7 +9,7 @@ PROTOCOL_VERSION: Final = 42
 
 Raise it with the numerics too. A job file names its compute classes, and only its protocol tells that they are gone.
 """
-NUMERICS_VERSION: Final = 20
+NUMERICS_VERSION: Final = 21
 """Raise this whenever a bit of any step can change, or the pin of torch, transformers, peft or tokenizers does.
 
 Every compute class then gets a new id.

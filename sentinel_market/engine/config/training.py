@@ -2,8 +2,11 @@
 
 import math
 from dataclasses import dataclass, fields
+from typing import Final
 
 from sentinel_market.engine.config.spec import TrainingSection, TrainSpec
+
+_RAMP_STEPS: Final = 4
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -55,6 +58,16 @@ class TrainingConfig(TrainingSection):
         last_rate = self.learning_rate_at(total_steps - self.steps_before - 1)
         # Rounding can put the last rate just outside of its range.
         return min(max(last_rate, self.min_learning_rate), self.learning_rate)
+
+    def ramp_steps(self, position: int) -> int:
+        """Return the local steps over which the rate rises in the round after `position` steps. 1 means no ramp.
+
+        Without a ramp, a restarted AdamW moves every weight by the full learning rate. A single replica's very first
+        round restarts nothing, so it has only the warm-up of the schedule, like a run without rounds.
+        """
+        if self.replicas == 1 and self.steps_before + position == 0:
+            return 1
+        return min(_RAMP_STEPS, self.local_steps)
 
     def learning_rate_at(self, position: int) -> float:
         """Return the learning rate after `position` steps of this run: linear warm-up, the peak, and the decay."""

@@ -30,6 +30,7 @@ class Family:
         needs_eager_attention: Whether it always computes attention in a way that sdpa cannot.
         has_layer_overrides: Whether its layers may differ in their heads, through `per_layer_config`.
         reads_head_dim: Whether its modules follow `head_dim`, although its configuration class does not declare it.
+        overflows_fp16: Whether its activations can exceed fp16. Other programs compute in the type of the weights.
     """
 
     wrapper: str = ""
@@ -40,6 +41,7 @@ class Family:
     needs_eager_attention: bool = False
     has_layer_overrides: bool = False
     reads_head_dim: bool = False
+    overflows_fp16: bool = False
 
 
 NARROW_LLAMA: Final = "narrow_llama"
@@ -55,11 +57,11 @@ FAMILIES: Final[Mapping[str, Family]] = {
     "cohere2": Family(),
     "exaone4": Family(),
     "gemma": Family(),
-    "gemma2": Family(needs_eager_attention=True),
-    "gemma3_text": Family(wrapper="gemma3"),
-    "gemma4_text": Family(wrapper="gemma4", has_layer_overrides=True),
-    "gemma4_unified_text": Family(wrapper="gemma4_unified", has_layer_overrides=True),
-    "glm4": Family(),
+    "gemma2": Family(needs_eager_attention=True, overflows_fp16=True),
+    "gemma3_text": Family(wrapper="gemma3", overflows_fp16=True),
+    "gemma4_text": Family(wrapper="gemma4", has_layer_overrides=True, overflows_fp16=True),
+    "gemma4_unified_text": Family(wrapper="gemma4_unified", has_layer_overrides=True, overflows_fp16=True),
+    "glm4": Family(overflows_fp16=True),
     "gpt2": Family(),
     "gpt_neox": Family(),
     "gpt_oss": Family(needs_eager_attention=True),

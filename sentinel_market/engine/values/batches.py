@@ -7,7 +7,6 @@ step. In shapes, B is the microbatch size, T the sequence length, and D the hidd
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Final
 
 import blake3
 import numpy as np
@@ -17,9 +16,6 @@ from torch import Tensor
 
 from sentinel_market.engine.config.training import TrainingConfig
 from sentinel_market.engine.corpus.sequences import IGNORED, Sequences
-
-_RAMP_STEPS: Final = 4
-"""The warm-up steps of each update. Without them, a fresh AdamW moves every weight by the full learning rate."""
 
 
 @dataclass(frozen=True)
@@ -97,7 +93,7 @@ class Batch:
 
 def local_learning_rates(config: TrainingConfig, position: int, num_steps: int) -> list[float]:
     """Return the inner learning rate of each local step in the round after `position` steps of all replicas."""
-    ramp = min(_RAMP_STEPS, config.local_steps)
+    ramp = config.ramp_steps(position)
     rates = []
     for step in range(num_steps):
         scheduled_rate = config.learning_rate_at(position + step * config.replicas)

@@ -53,7 +53,7 @@ from sentinel_market.train.output.record import (
     read_record,
 )
 from sentinel_market.train.output.run_warnings import list_result_warnings
-from sentinel_market.train.output.weights import read_base_type, write_adapter, write_full_model, write_json
+from sentinel_market.train.output.weights import choose_merged_type, write_adapter, write_full_model, write_json
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import exists, is_dir, is_file
 from sentinel_market.utils.version import __version__
@@ -182,12 +182,12 @@ def write_model(folder: Path, record: RunRecord, trained: Mapping[str, Tensor]) 
     """Write the weights, the card, and last a record that lists every file of the folder.
 
     Args:
-        record: If it is merged and has no `dtype`, the weights get the type of the base model.
+        record: If it is merged and has no `dtype`, `choose_merged_type` gives the type of the weights.
         trained: The trained tensors, by their names in a file.
     """
     model = record.model
     if record.merged and record.dtype is None:
-        record = record.model_copy(update={"dtype": read_base_type(model)})
+        record = record.model_copy(update={"dtype": choose_merged_type(model, trained)})
     if model.is_lora:
         write_adapter(folder / MERGED_ADAPTER if record.merged else folder, model, trained)
     if record.merged or model.method == "full":

@@ -23,7 +23,7 @@ def merge_result(folder: Path, out: Path, base: Path | None = None, *, dtype: We
         folder: An unchanged result with an adapter.
         out: A new or empty folder.
         base: A folder with the base model. It is needed only if that is neither stored here nor on the Hub.
-        dtype: The type of the merged weights. The default is that of the base model.
+        dtype: The type of the merged weights. By default, `choose_merged_type` gives it.
 
     Raises:
         ConfigError: The result has no adapter or was changed, `out` is in use, or the base is not the run's.

@@ -257,6 +257,11 @@ def describe_coverage(spec: TrainSpec, source: RunSources) -> str:
     return coverage
 
 
+def describe_merged_type(record: RunRecord) -> str:
+    """Return the line that names the type of a merged model's weights."""
+    return f"The merged weights are in {record.weight_type}."
+
+
 def usage_hint(folder: Path) -> str:
     """Return the line that shows how to try the result in a folder."""
     return f'Try it: sentinel generate {shlex.quote(str(folder))} "your prompt"'

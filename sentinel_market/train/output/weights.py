@@ -6,6 +6,7 @@ into named tensors, and writes them as a LoRA adapter or as a full model. The te
 """
 
 import json
+import math
 import re
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
@@ -37,6 +38,8 @@ SHARD_BYTES = 2 << 30
 """This many bytes of a merged model are in memory at once, besides the tensor that is being merged."""
 _MERGE_ROWS: Final = 32
 """This many rows of a matrix are merged at once. Their sums in fp64 then stay in the processor's cache."""
+_MAX_LOST_SHARE: Final = 0.01
+"""Rounding to the default type of a merged model may undo this share of the adapter's change."""
 WEIGHT_TYPES: Final[Mapping[torch.dtype, WeightType]] = {getattr(torch, name): name for name in get_args(WeightType)}
 _PEFT_PREFIX: Final = "base_model.model."
 _DECODER_PREFIX: Final = re.compile(r"base_model\.model\.(model\.language_model|language_model\.model|model)\.")
@@ -126,6 +129,39 @@ def read_base_type(model: ModelSection) -> WeightType:
     """Return the type of the base model's embedding, which is never quantized. Raises ConfigError if it is missing."""
     embedding, _ = embedding_and_head_names(model)
     return WEIGHT_TYPES[load_base_weight(model, embedding).dtype]
+
+
+def choose_merged_type(model: ModelSection, trained: Mapping[str, Tensor]) -> WeightType:
+    """Return the base model's type if the adapter's change survives its rounding, or else the narrowest that keeps it.
+
+    A change below half of a weight's last bit is rounded back to the base weight, so a short run can lose much of
+    what it has learned. Only the rounding error along the change counts, because the rest is harmless noise.
+
+    Raises:
+        ConfigError: The base is missing.
+    """
+    base_type = read_base_type(model)
+    if base_type == "float32":
+        return base_type
+    lost_shares: dict[WeightType, list[float]] = {base_type: []}
+    if not get_family(model).overflows_fp16:
+        lost_shares["float16"] = []
+    for name, _ in get_meta_model(model).named_parameters():
+        if ".lora_" in name:
+            continue
+        weight = _merge_parameter(model, name, trained)
+        change = weight - load_decoded(model, name)
+        squared_norm = float(change.square().sum())
+        for dtype, shares in lost_shares.items():
+            error = weight - weight.to(getattr(torch, dtype))
+            if not error.isfinite().all():
+                shares.append(math.inf)
+            elif squared_norm:
+                shares.append(float((error * change).sum()) / squared_norm)
+    for dtype, shares in lost_shares.items():
+        if sum(shares) <= _MAX_LOST_SHARE * len(shares):
+            return dtype
+    return "float32"
 
 
 def full_model_tensors(

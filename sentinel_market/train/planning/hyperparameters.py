@@ -45,6 +45,8 @@ MIN_MERGED_ROUNDS: Final = 20
 _MAX_EVALUATIONS: Final = 10
 _MIN_EVAL_SEQUENCES: Final = 4
 _MAX_EVAL_SEQUENCES: Final = 64
+_MIN_EVAL_TOKENS: Final = 16_384
+"""Even a short run may evaluate this many tokens. A round's loss check reads up to as many, so a verifier can too."""
 
 
 def choose_microbatch_size(workload: Workload) -> int:
@@ -155,12 +157,14 @@ def choose_evaluation(data: DataShape, options: TrainOptions, *, trained_sequenc
     """Return how often the validation loss is measured, and on how many sequences.
 
     A forward pass costs up to half of a training pass. So evaluating a fifth as many sequences as are trained adds a
-    tenth to the run.
+    tenth to the run. A short run spends more, because the loss of a few rows says little about the whole set.
+    All evaluations cover the same sequences, so that their losses can be compared.
     """
     if not data.validation_sequences:
         return 1, 0
     affordable_sequences = trained_sequences // 5  # This is for all evaluations together.
-    default_sequences = min(_MAX_EVAL_SEQUENCES, max(_MIN_EVAL_SEQUENCES, affordable_sequences // 4))
+    fewest_sequences = max(_MIN_EVAL_SEQUENCES, _MIN_EVAL_TOKENS // data.mean_length)
+    default_sequences = min(_MAX_EVAL_SEQUENCES, max(fewest_sequences, affordable_sequences // 4))
     eval_sequences = min(data.validation_sequences, options.eval_sequences or default_sequences)
     # One is subtracted for the evaluation before the first step, which is not counted in the result.
     num_evaluations = min(_MAX_EVALUATIONS, max(2, affordable_sequences // eval_sequences - 1))

@@ -90,6 +90,8 @@ def _describe_training(plan: TrainPlan) -> list[str]:
     sentences = [f"{format_count(training.steps, 'step')} of {examples}{coverage}."]
     sentences.append(_describe_tokens(spec))
     sentences.append(_describe_schedule(spec))
+    if training.local_steps > 1:
+        sentences.append(_describe_ramp(spec))
     if spec.parallelism.devices > 1:
         merges = f"every {training.local_steps:,} steps" if training.has_local_steps else "after each step"
         sentences.append(f"{spec.parallelism.devices} devices share each step, and merge their updates {merges}.")
@@ -125,6 +127,12 @@ def _describe_schedule(spec: TrainSpec) -> str:
         return f"{peak} and no decay."
     start = max(config.warmup_steps, config.decay_start)
     return f"{peak} and a {config.schedule} decay to {config.min_learning_rate:g} that begins after step {start:,}."
+
+
+def _describe_ramp(spec: TrainSpec) -> str:
+    config = training_config(spec.as_replicas())
+    rounds = "each round" if config.ramp_steps(0) > 1 else "each round after the first"
+    return f"In {rounds}, the rate ramps up over {config.ramp_steps(config.local_steps)} steps."
 
 
 def _describe_merges(spec: TrainSpec) -> str:

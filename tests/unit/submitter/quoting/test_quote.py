@@ -21,6 +21,7 @@ from tests.unit.submitter.support import (
     NETWORK,
     ROWS,
     VERIFIERS,
+    chat_rows,
     continue_from,
     interrupt,
     network,
@@ -36,6 +37,19 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(scope="module")
 def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return sparse_model(tmp_path_factory.mktemp("base"), hidden_size=512, intermediate_size=1024)
+
+
+@pytest.mark.parametrize("make_plan", [plan, quote])
+def test_a_short_run_validates_on_all_of_a_small_set(base, make_plan):
+    planned = make_plan(base, rows=chat_rows(1000), steps=8)
+    assert planned.spec.training.eval_sequences == planned.request.shape.validation_sequences > 40
+
+
+@pytest.mark.parametrize("make_plan", [plan, quote])
+def test_a_short_run_validates_on_a_bounded_part_of_long_rows(make_plan):
+    rows = [{"text": f"{number:01023}"} for number in range(100)]
+    planned = make_plan(rows=rows, validation=0.4, seq_len=1024, steps=8)
+    assert planned.spec.training.eval_sequences == 16 < planned.request.shape.validation_sequences
 
 
 @pytest.mark.parametrize("epochs", [3, 50])

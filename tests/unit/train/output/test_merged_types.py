@@ -1,4 +1,4 @@
-"""A merged model has the type of its base model, or the type that `--dtype` names."""
+"""A merged model has the narrowest type that keeps its training, or the type that `--dtype` names."""
 
 import json
 import shutil
@@ -30,9 +30,9 @@ def sentinel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> CommandLine:
     return CommandLine(tmp_path / "home")
 
 
-def write_base(dtype: torch.dtype) -> Path:
+def write_base(dtype: torch.dtype, family: str = "llama-3.2") -> Path:
     """Write the folder `base`, and return the file of its weights."""
-    byte_tokenizer().save_pretrained(write_model(Path("base"), dtype=dtype, changes={"num_hidden_layers": 1}))
+    byte_tokenizer().save_pretrained(write_model(Path("base"), family, dtype=dtype, changes={"num_hidden_layers": 1}))
     return Path("base/model.safetensors")
 
 
@@ -41,8 +41,8 @@ def change_tensor(file: Path, name: str, tensor: torch.Tensor) -> None:
     save_file(tensors | {name: tensor}, file)
 
 
-def tune(out: str, *, merge: bool = False) -> None:
-    sentinel_market.tune("base", chat_rows(8), out=out, merge=merge, steps=2, learning_rate=0.01, validation=0)
+def tune(out: str, *, merge: bool = False, rate: float = 0.01) -> None:
+    sentinel_market.tune("base", chat_rows(8), out=out, merge=merge, steps=2, learning_rate=rate, validation=0)
 
 
 def list_types(folder: str | Path) -> set[torch.dtype]:
@@ -56,6 +56,36 @@ def test_the_default_is_the_type_of_the_base(sentinel: CommandLine, name: str) -
     assert list_types("merged") == {getattr(torch, name)}
     assert json.loads(Path("merged/config.json").read_text())["dtype"] == name
     sentinel("model", "verify", "merged")
+
+
+@pytest.mark.parametrize(
+    ("base", "rate", "name"),
+    [(torch.bfloat16, 5e-4, "float16"), (torch.bfloat16, 1e-5, "float32"), (torch.float16, 1e-5, "float32")],
+)
+def test_the_default_keeps_a_change_that_the_type_of_the_base_rounds_away(sentinel, base, rate, name):
+    write_base(base)
+    tune("adapter", rate=rate)
+    assert f"weights are in {name}." in sentinel("model", "merge", "adapter", "merged").output
+    assert list_types("merged") == {getattr(torch, name)}
+    assert find_changes(Path("merged")) == []
+
+    sentinel("model", "merge", "adapter", "rounded", "--dtype", str(base).removeprefix("torch."))
+    before, adapter, merged, rounded = (
+        sentinel_market.evaluate(folder, chat_rows(8)).loss for folder in ("base", "adapter", "merged", "rounded")
+    )
+    assert before - merged > 0.98 * (before - adapter) > before - rounded
+
+
+@pytest.mark.parametrize("family", ["glm-4", "llama-3.2"])
+def test_the_default_is_not_float16_if_activations_or_weights_can_overflow_it(family, capsys):
+    file = write_base(torch.bfloat16, family)
+    if family == "llama-3.2":
+        embedding = load_file(file)["model.embed_tokens.weight"].clone()
+        embedding[0, 0] = 70_000
+        change_tensor(file, "model.embed_tokens.weight", embedding)
+    tune("merged", merge=True, rate=5e-4)
+    assert list_types("merged") == {torch.float32}
+    assert "weights are in float32." in capsys.readouterr().out
 
 
 def test_a_model_in_16_bits_is_the_rounded_one_and_serves_every_command(sentinel: CommandLine) -> None:

@@ -191,6 +191,14 @@ def test_the_code_of_the_model_card_fits_a_short_context(monkeypatch: pytest.Mon
     assert "| objective | pretraining |" in Path("README.md").read_text()
 
 
+def test_a_plan_states_the_ramp_of_its_rounds():
+    assert "ramps up" not in summary_text(plan_first(steps=16))
+    first = plan_first(steps=16, local_steps=8)
+    assert "In each round after the first, the rate ramps up over 4 steps." in summary_text(first)
+    assert "In each round, the rate ramps up over 4 steps." in summary_text(plan_after(first, 8))
+    assert "In each round, the rate ramps up over 2 steps." in summary_text(plan_first(replicas=2, local_steps=2))
+
+
 @pytest.mark.parametrize(("steps", "warmup"), [(1, 0), (10, 0), (20, 4)])
 def test_a_linear_decay_to_zero_is_that_of_transformers(steps: int, warmup: int) -> None:
     optimizer = torch.optim.SGD([torch.zeros(1)], lr=0.01)
