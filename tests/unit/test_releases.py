@@ -53,6 +53,7 @@ PINS = {
     18: {"peft==0.22.0", "tokenizers==0.23.3", "torch==2.13.0", "transformers==5.27.1"},
     19: {"peft==0.22.0", "tokenizers==0.23.3", "torch==2.13.0", "transformers==5.27.1"},
     20: {"peft==0.22.0", "tokenizers==0.23.3", "torch==2.16.0", "transformers==5.27.1"},
+    21: {"peft==0.22.0", "tokenizers==0.23.3", "torch==2.16.0", "transformers==5.27.1"},
 }
 """The pins of each numerics version. Add an entry, and never edit one."""
 
