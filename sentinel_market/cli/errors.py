@@ -15,7 +15,7 @@ from sentinel_market.cli.output import to_json
 from sentinel_market.utils.errors import ConfigError, SentinelError, SpecError, TransactionRejectedError, UserError
 from sentinel_market.utils.files import describe_os_error
 from sentinel_market.utils.settings import load_settings
-from sentinel_market.utils.text import escape_controls
+from sentinel_market.utils.text import HIDDEN_KEY, KEY_LIKE, escape_controls
 
 EXIT_CODES: Final[Mapping[int, str]] = {
     0: "done",
@@ -37,8 +37,6 @@ EXTRAS: Final[Mapping[str, str]] = {
     "wandb": "wandb",
 }
 """For each optional package, the pip extra that installs it."""
-_KEY_LIKE: Final = re.compile(r"[0-9a-f]{48,}")
-"""A private key has 64 digits, of which a paste may lose some. An address has 40."""
 _PIECE_DIGITS: Final = 12
 
 
@@ -78,12 +76,12 @@ def _mask_keys(text: str, args: Sequence[str]) -> str:
     Digests and transaction hashes look like keys, so only what the user has entered is hidden.
     """
     settings = [value for name, value in os.environ.items() if name.startswith("SENTINEL_")]
-    keys = " ".join(_KEY_LIKE.findall(" ".join([*args, *settings]).lower()))
+    keys = " ".join(KEY_LIKE.findall(" ".join([*args, *settings]).lower()))
 
     def mask(match: re.Match[str]) -> str:
         digits = match[1].lower()
         pieces = (digits[start : start + _PIECE_DIGITS] for start in range(len(digits) - _PIECE_DIGITS + 1))
-        return "<hidden, as it may be a private key>" if any(piece in keys for piece in pieces) else match[0]
+        return HIDDEN_KEY if any(piece in keys for piece in pieces) else match[0]
 
     return re.sub(r"(?:0x)?([0-9a-fA-F]+)", mask, text)
 

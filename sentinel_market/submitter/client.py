@@ -443,6 +443,11 @@ class Client:
         job = next(matching_jobs, None)
         if job is None:
             return None
+        if not job.is_closed and set(job.terms.allowed_workers) != set(quote.terms.allowed_workers):
+            raise ConfigError(
+                f"job {job.number} is paid for this request, but with other --allow-workers; "
+                f"cancel it with `sentinel job close {job.number}`, and try again"
+            )
         with connect_coordinator(self.chain) as coordinator:  # Job files are public, so this needs no key.
             is_uploaded = coordinator.get_job_file(job) is not None
         # The paid job's starting checkpoint must come from the earlier job at the coordinator, or from this quote.
@@ -451,11 +456,6 @@ class Client:
             raise ConfigError(
                 f"you have already paid for an identical job: see `sentinel job watch {job.number}`, then `sentinel "
                 f"job pull {job.number} FOLDER`. To run it again, use another --name"
-            )
-        if set(job.terms.allowed_workers) != set(quote.terms.allowed_workers):
-            raise ConfigError(
-                f"job {job.number} is paid for this request, but with other --allow-workers; "
-                f"cancel it with `sentinel job close {job.number}`, and try again"
             )
         return job, specs[job.terms.job_file]
 

@@ -32,7 +32,7 @@ _QUOTE_OR_FLAG: Final = r"""(?x)
       (?: [ ] (?:
           (?P<literal> '[^']*' | \d+ (?:\.\d+)? )                 # Its value, which Python writes in the same way,
         | (?P<text> (?: \w+= | [A-Z]{2} | \d | cuda ) \S*?        # or in quotes.
-            | cpu | native | portable | lora | full | nf4 | fp32 | wsd | number | fold-system | cp1252 )
+            | cpu | native | portable | lora | full | nf4 | fp32 | wsd | number | fold-system | cp1252 | any )
       ) (?= [.,;)]* (?:\s|$) ) )?
 """
 

@@ -2,6 +2,12 @@
 
 import codecs
 import math
+import re
+from typing import Final
+
+KEY_LIKE: Final = re.compile(r"(?:0x)?[0-9a-fA-F]{48,}")
+"""A private key has 64 digits, of which a paste may lose some. An address has 40."""
+HIDDEN_KEY: Final = "<hidden, as it may be a private key>"
 
 
 def decode_text(data: bytes) -> str:

@@ -18,7 +18,7 @@ from typing import Any, Final, Literal, get_type_hints
 from pydantic import ConfigDict, TypeAdapter, ValidationError
 
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.text import decode_text, escape_controls
+from sentinel_market.utils.text import HIDDEN_KEY, KEY_LIKE, decode_text, escape_controls
 
 SYNONYMS: Final = tomllib.loads("""
 adam_beta1 = "beta1"
@@ -157,8 +157,8 @@ class OptionsError(ConfigError):
     """Some options are wrong. `problems` has one sentence for each mistake."""
 
     def __init__(self, problems: Sequence[str]) -> None:
-        self.problems = list(problems)
-        super().__init__(format_problems(problems))
+        self.problems = [KEY_LIKE.sub(HIDDEN_KEY, problem) for problem in problems]  # A program may print this error.
+        super().__init__(format_problems(self.problems))
 
 
 class Problems:

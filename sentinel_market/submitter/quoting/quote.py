@@ -95,8 +95,8 @@ class Quote(TrainPlan):
         readers = self.describe_readers().removesuffix(".")
         workers = ",".join(self.terms.allowed_workers) or ANY_WORKER
         raise ConfigError(
-            f"nothing was sent, because the data is private. {readers}; to agree, add --allow-workers {workers} "
-            "(in Python, allowed_workers), or list the workers that you trust"
+            f"nothing was sent, because the data is private. {readers}; to agree, add --allow-workers {workers}, "
+            "or list the workers that you trust"
         )
 
     def __str__(self) -> str:

@@ -153,9 +153,9 @@ def _describe_pay_waits(plan: JobPlan) -> list[str]:
 def _describe_audits(plan: JobPlan, market: MarketState) -> list[str]:
     spec = plan.spec
     if spec.audits_every_step:
-        sentences = ["Every step is audited: the verifier replays it bit for bit."]
+        sentences = ["The verifier replays every update, which is a worker's round of steps, bit for bit."]
         num_devices = plan.workload.replay_devices
-        if spec.num_slots > num_devices:
+        if spec.num_slots > num_devices and spec.rounds.replay_wait_seconds:
             sentences.append(
                 f"It repeats the work of {spec.num_slots} workers on {format_count(num_devices, 'device')}, "
                 f"so a round waits about {format_duration(spec.rounds.replay_wait_seconds)} for the replays."

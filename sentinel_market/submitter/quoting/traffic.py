@@ -12,7 +12,7 @@ from sentinel_market.engine.config.boundaries import boundary_bytes
 from sentinel_market.engine.config.spec import GradientBits, ParallelismSection, TrainSpec, shard_rows
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.pay_waits import count_rounds
-from sentinel_market.utils.text import format_gigabytes
+from sentinel_market.utils.text import format_size
 
 DAY_SECONDS: Final = 86_400
 _WEIGHT_BYTES: Final = 4
@@ -29,7 +29,7 @@ class Traffic:
         """Return the traffic of a day if it is spread over this time, or all of it if the time is shorter."""
         days = max(1.0, seconds / DAY_SECONDS)
         period = "a day" if seconds >= DAY_SECONDS else "in all"
-        return f"{format_gigabytes(self.down / days)} down and {format_gigabytes(self.up / days)} up {period}"
+        return f"{format_size(self.down / days)} down and {format_size(self.up / days)} up {period}"
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -308,6 +308,8 @@ def test_a_failed_upload_is_finished_by_the_next_try(sam: Submitter, monkeypatch
     assert sam.client.coordinator.get_job_file(sam.client.job(1).history().job) == quote.spec
     with pytest.raises(ConfigError, match="sentinel job watch"):
         sam.post(quote)
+    with pytest.raises(ConfigError, match="other --allow-workers"):
+        sam.post(replace(quote, terms=replace(quote.terms, allowed_workers=(sam.worker.account,))))
     assert sam.wallet() == FUNDS - quote.budget < quote.budget
 
 

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+import sentinel_market
 from sentinel_market.network.identity import choose_submitter, require_submitter
 from sentinel_market.network.keys import Keystore
 from sentinel_market.submitter.connection import Connection
@@ -121,3 +122,9 @@ def test_an_imported_key_never_gets_the_password_beside_it_and_still_opens(
     assert keystore.read_password("worker", settings.password) == "stored"
     monkeypatch.setattr("sentinel_market.submitter.connection.getpass", lambda _: PASSWORD)
     assert Connection("wallet", settings).key.address == ACCOUNT
+
+
+def test_an_error_in_python_repeats_no_pasted_key() -> None:
+    with pytest.raises(ConfigError, match=r"allowed_workers is.*hidden") as caught:
+        sentinel_market.tune("tiny", "rows.csv", network=True, budget="5", allowed_workers=["0x" + "3f" * 32])
+    assert "3f3f" not in str(caught.value)

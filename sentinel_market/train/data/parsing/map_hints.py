@@ -42,12 +42,15 @@ _CLASS_COLUMNS: Final = (
     *("label_text", "label_name", "category", "class", "intent", "sentiment", "emotion", "topic", "tag"),
     *("translation", "correction"),
 )
-_METADATA: Final = re.compile(r"title|author|source|subset|lang(uage)?|licen[cs]es?|meta(data)?|date|(.*[_ ])?id", re.I)
+_METADATA: Final = re.compile(
+    r"(?i)title|author|source|subset|lang(uage)?|licen[cs]es?|meta(data)?|(.*[_ ])?id"
+    r"|date|timestamp|published|(cre|upd)ated(_at)?|file(_?name)?|path"
+)
 """Corpora describe their texts in these columns. Their cells cannot be told from short answers."""
-_WORDS: Final = re.compile(r"(?s)(?=.*?[^\W\d_])(.*\s.*|[^\d/:_]+)")
+_WORDS: Final = re.compile(r"(?s)(?=.*?[^\W\d_])(?!\w+://\S*\Z|(?=\S*[\d/:_])(?a:[\w./:@#%<>+-])+\Z).+")
 """This matches words or code, but not a number, a date, an id or a URL."""
-_SENTENCE: Final = re.compile(r"(?s)(?![{[])(\S++\s++){2}.+")
-"""This matches at least three words, but not JSON, in which corpora keep their metadata."""
+_SENTENCE: Final = re.compile(r"(?s)(?![{[])((\S++\s++){2}|.*?[\u0e00-\u0eff\u3040-\u9fff]{5}).+")
+"""This matches three words, or a phrase in a script without spaces, but not JSON, in which corpora keep metadata."""
 _MAX_PROMPT_CHARACTERS: Final = 500
 """A longer text is taken for a document. Only a sentence next to it can be an answer."""
 _TURNS_ADVICE: Final = 'put each whole chat into one row, as {"messages": [...]}'

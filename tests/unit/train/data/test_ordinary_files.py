@@ -61,6 +61,9 @@ def with_cells(text, column, cells):
         with_cells(PAGE, "gist", [f"It tells us of river {number}." for number in range(4)]),
         with_cells(PAGE, "query", [f"SELECT a FROM t{number}" for number in range(4)]),
         with_cells("Count the rows of table", "statement", ["SELECT 1", "SELECT 2"]),
+        with_cells("When do you close on day", "zh", [f"我们营业到{number}点" for number in range(4)]),
+        with_cells("Match letters", "regex", [f"^[a-z]{{{number}}}$" for number in range(4)]),
+        with_cells(PAGE, "gist_zh", [f"这一页讲的是第{number}条河" for number in range(4)]),
         [{"messages": [user("a"), assistant("b"), user("c")], "gold": f"It is {number}."} for number in range(4)],
     ],
     ids=lambda rows: list(rows[0])[-1],
@@ -87,8 +90,9 @@ def test_an_unread_column_with_answers_stops_the_run_until_the_user_decides(rows
         {"timestamp": "2019-04-2{n} 12:57:54", "url": "https://a.example/{word}"},
         {"id": "{n}", "url": "https://a.example/wiki/{word}", "title": "List of all the rivers in {word}"},
         {"meta": '{{"set name": "The pages of the land {word}"}}', "licence_note": "The same in each of the rows."},
+        {"published": "January {n}, 2024", "created_at": "Mon Jan {n} 2024", "filename": "my {word} notes.md"},
     ],
-    ids=["FineWeb", "C4", "Wikipedia", "others"],
+    ids=["FineWeb", "C4", "Wikipedia", "others", "dates and files"],
 )
 def test_the_metadata_of_corpora_needs_no_option(text, metadata):
     texts = [{"text": f"{text} {number}"} for number in range(4)]
