@@ -61,7 +61,7 @@ def job_options(seed: int, verifier: str) -> Options:
         microbatch_size=4,
         learning_rate=0.002,  # This is twice the default, because the job is so short.
         min_learning_rate=0.0005,
-        # The optimizer starts afresh in each round, with a short warm-up of its own.
+        # The optimizer starts afresh in each round, and later rounds have a short warm-up of their own.
         warmup_steps=0,
         beta1=0.5,
         num_audits=STEPS,  # Every round is then a pay period of its own, so no draw decides anybody's pay.
