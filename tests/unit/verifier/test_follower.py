@@ -124,7 +124,7 @@ def test_each_device_follows_one_replica(start_job, computed, num_spare_devices,
 
 @toy
 def test_a_worker_that_states_progress_and_never_delivers_does_not_keep_the_only_device(start_job):
-    job = start_job(audit="all", replicas=2)
+    job = start_job(audit="all", replicas=2, rounds=replace(ROUNDS, audit_seconds=3 * ROUNDS.seconds))
     state_progress(job, 1, FIRST)
     job.train(replica=job.snapshot.plan.find_replica(SECOND).replica)
     skip_time(job, 2 * ROUNDS.seconds)
