@@ -201,6 +201,7 @@ REFUSED = {
     "ditto.csv": ('prompt;completion\na;b\nc;"\nd;"\n', "line 3 of {} seems to have a stray"),
     "first.csv": (HEADER + '"a,b\nc,d\ne 7",f\n', "line 2 of {} seems to have a stray"),
     "code.tsv": ('prompt\tcompletion\nloop\t"for x in y:\n\tprint(x)"\n', "line 2 of {} seems to have a stray"),
+    "ambiguous.tsv": ('prompt\tcompletion\na\t"b\nc\td"\n', "line 2 of {} seems to have a stray"),
     "later.csv": (HEADER + 'a,"b\nc"\nd,"e\nf,g\nh,i\nj,7"\n', "line 4 of {} seems to have a stray"),
     "comma.csv": ("prompt,completion,note\na,b,\nHi, you,c,\n", "line 3 of {} does not fit the header"),
     "padded.csv": ("prompt,completion,\na,b,\nHi, you,c\n", "line 3 of {} does not fit the header"),

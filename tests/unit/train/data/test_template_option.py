@@ -136,7 +136,7 @@ def test_a_text_with_metadata_or_with_its_answer_inside_needs_no_map(others: dic
     ("lines", "texts"),
     [
         ('"Hi" she said\tx\n"Bye"\ty\n', ['"Bye"«y', '"Hi" she said«x']),
-        ('a\t"b\nc\td"\n', ['a«"b', 'c«d"']),
+        ('a\t"b\nc\t"d" e\n', ['a«"b', 'c«"d" e']),
         ('"""Hi"" she said"\tx\n', ['"Hi" she said«x']),
         ('"a\nb"\tx\n', ["a\nb«x"]),
     ],
