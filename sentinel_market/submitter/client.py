@@ -38,7 +38,7 @@ from sentinel_market.submitter.results.early_receipt import EarlyReceipt
 from sentinel_market.submitter.results.pull import add_optimizer_state, make_lost_state_error
 from sentinel_market.submitter.results.receipt import Receipt, read_receipt
 from sentinel_market.train.data.loading.sources import Data
-from sentinel_market.train.keywords import require_model_name
+from sentinel_market.train.keywords import keyword_errors, require_model_name
 from sentinel_market.train.output.blobs import has_optimizer_state
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.planning.continuation import find_start_folder, read_earlier_run
@@ -498,6 +498,7 @@ class Client:
         return self.chain.market.get_job(job_id)
 
 
+@keyword_errors(Options)
 def _require_postable(quote: Quote) -> None:
     if quote.report and quote.report.is_estimate:
         raise ConfigError("this quote has read only a sample of the data; quote again without dry_run")
