@@ -155,11 +155,11 @@ def _describe_audits(plan: JobPlan, market: MarketState) -> list[str]:
     if spec.audits_every_step:
         sentences = ["The verifier replays every update, which is a worker's round of steps, bit for bit."]
         num_devices = plan.workload.replay_devices
-        if spec.num_slots > num_devices and spec.rounds.replay_wait_seconds:
-            sentences.append(
-                f"It repeats the work of {spec.num_slots} workers on {format_count(num_devices, 'device')}, "
-                f"so a round waits about {format_duration(spec.rounds.replay_wait_seconds)} for the replays."
-            )
+        if spec.num_slots > num_devices:
+            work = f"It repeats the work of {spec.num_slots} workers on {format_count(num_devices, 'device')}"
+            if seconds := spec.rounds.replay_wait_seconds:
+                work += f", so a round waits about {format_duration(seconds)} for the replays"
+            sentences.append(f"{work}.")
     else:
         num_replays = count_replays(spec, spec.parallelism.replicas, plan.verifier.machine.num_devices)
         sentences = [

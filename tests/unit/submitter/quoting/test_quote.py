@@ -133,7 +133,7 @@ def test_the_summary_says_what_a_person_must_know(base: Path) -> None:
     pipeline = summary_text(quote(base, **shape, audit="sample"))
     for part in ("5 audits in all", "stays frozen"):
         assert part in pipeline
-    assert "the workers that you allow" in pipeline
+    assert f"the listed workers ({', '.join(workers)}) can read" in pipeline
 
 
 def test_the_job_file_has_no_local_path_and_its_base_is_found_by_digest(base: Path, tmp_path: Path) -> None:
