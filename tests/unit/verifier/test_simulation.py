@@ -108,7 +108,12 @@ def test_a_slash_of_the_last_held_pay_makes_no_success_while_the_verifier_is_dow
 
 
 @pytest.mark.slow
-def test_decoy_cases_neither_release_false_pay_nor_prevent_the_slashes() -> None:
+def test_decoy_cases_neither_release_false_pay_nor_prevent_the_slashes(monkeypatch: pytest.MonkeyPatch) -> None:
+    def falsify(factor: float) -> Callable[[Any], Any]:
+        # A job's last update can be zero. If it were only scaled, it would be true, and could pass its period's audit.
+        return lambda tensor: tensor * factor if tensor.any() else tensor + 1e-6
+
+    monkeypatch.setattr("testbed.simulation.workers.scale", falsify)
     victim = JobPlan(rounds=8, posted_at=6)
     decoy = JobPlan(replicas=3, rounds=2, stake=victim.stake + 1000, is_decoy=True)
     result = simulate(0, Scenario(jobs=(decoy, victim), coalition=("always false",) * 3, num_judges=2))
