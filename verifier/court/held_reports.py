@@ -64,10 +64,10 @@ class HeldReports:
                 shutil.rmtree(self._published.pop().parent)
         for file in sorted(set(self._job_folder.glob(_REPORT_FILES)) - self._published):
             try:
-                held = _HeldReport.from_bytes(file.read_bytes())
-                if not is_due(held.account):
+                report = _HeldReport.from_bytes(file.read_bytes())
+                if not is_due(report.account):
                     continue
-                self._reporter.publish(held.message, [_require_blob(file.parent, digest) for digest in held.blobs])
+                self._reporter.publish(report.message, [_require_blob(file.parent, digest) for digest in report.blobs])
             except MalformedError:
                 log.warning("The report in %s is damaged, so its worker is only dropped.", file.parent)
             self._published.add(file)

@@ -129,8 +129,9 @@ def find_bad_lines(path: Path, text: str, first_line: int) -> list[BrokenLine]:
         if "\0" in line:
             way_out = "remove them, add --encoding if it is UTF-16, or end its name in .gz or .zst if it is compressed"
             broken.append(BrokenLine(path, number, "has NUL bytes, as a binary file does", way_out))
-        elif found := re.search("[\udc80-\udcff]", line):
-            shown = line[max(0, found.start() - 40) :][:80].encode(errors="surrogateescape").decode("cp1252", "replace")
+        elif bad_byte := re.search("[\udc80-\udcff]", line):
+            excerpt = line[max(0, bad_byte.start() - 40) :][:80]
+            shown = excerpt.encode(errors="surrogateescape").decode("cp1252", "replace")
             way_out = f"if it should read {shown!r}, add --encoding cp1252, and otherwise name its own encoding"
             broken.append(BrokenLine(path, number, "is not UTF-8, and no --encoding is given", way_out))
     return broken

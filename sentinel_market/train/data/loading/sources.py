@@ -376,7 +376,7 @@ def _table_rows(name: str, table: Any) -> Iterator[Row]:
 
     try:
         if hasattr(table, "itertuples"):
-            yield from _frame_rows(table)
+            yield from _dataframe_rows(table)
         else:
             for batch in pyarrow.table(table).to_batches(max_chunksize=1024):
                 yield from map(TypedRow, batch.to_pylist())
@@ -386,12 +386,12 @@ def _table_rows(name: str, table: Any) -> Iterator[Row]:
         ) from None
 
 
-def _frame_rows(frame: Any) -> Iterator[Row]:
+def _dataframe_rows(dataframe: Any) -> Iterator[Row]:
     """Read a `DataFrame` of pandas without Arrow, which would give all objects of a column the same keys and types."""
-    if not frame.columns.is_unique:
+    if not dataframe.columns.is_unique:
         raise ValueError("two columns have the same name")
-    is_index_a_column = any(frame.index.names) and frame.index.name not in frame
-    for row in frame.reset_index(drop=not is_index_a_column).to_dict("records"):
+    is_index_a_column = any(dataframe.index.names) and dataframe.index.name not in dataframe
+    for row in dataframe.reset_index(drop=not is_index_a_column).to_dict("records"):
         is_from_arrow = any(hasattr(cell, "ndim") for cell in row.values())  # Arrow turns lists into arrays.
         yield TypedRow(row, is_padded=is_from_arrow)
 
