@@ -22,7 +22,7 @@ type Array = Any
 """A numpy array on the host, or a tensor on a GPU."""
 
 
-# `iter_chunks` computes this many chunks at a time.
+# The threads compute at most this many chunks ahead of their reader.
 _WINDOW_CHUNKS = 32
 
 
@@ -47,20 +47,19 @@ def map_chunks[T](function: Callable[[slice], T], size: int, *, on_host: bool = 
     The host uses all its cores. The chunks are whole blocks of the quantizer, and do not depend on the number of cores.
     An overflow gives no warning, so the caller must check its result.
     """
+    return list(iter_chunks(function, size, on_host=on_host))
+
+
+def iter_chunks[T](function: Callable[[slice], T], size: int, *, on_host: bool = True) -> Iterator[T]:
+    """Like `map_chunks`, but yield the results, so that only a few of them are in memory."""
     chunks = list(split(size, HOST_VECTOR_CHUNK if on_host else DEVICE_VECTOR_CHUNK))
     function = np.errstate(all="ignore")(function)
     if len(chunks) == 1 or not on_host:
-        return list(map(function, chunks))
+        yield from map(function, chunks)
+        return
     # Each call has its own pool, because threads do not survive a fork.
     with ThreadPoolExecutor(os.cpu_count(), "chunks") as pool:
-        return list(pool.map(function, chunks))
-
-
-def iter_chunks[T](function: Callable[[slice], T], size: int) -> Iterator[T]:
-    """Like `map_chunks` on the host, but yield the results, so that only a few of them are in memory."""
-    chunks = split(size, HOST_VECTOR_CHUNK)
-    with ThreadPoolExecutor(os.cpu_count(), "chunks") as pool:
-        yield from pool.map(np.errstate(all="ignore")(function), chunks, buffersize=_WINDOW_CHUNKS)
+        yield from pool.map(function, chunks, buffersize=_WINDOW_CHUNKS)
 
 
 def make_vector(function: Callable[[slice], Tensor], size: int) -> Tensor:
