@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from dataclasses import replace
 
 import pytest
@@ -12,6 +12,7 @@ from sentinel_market.coordinator.gateway.rpc_filter import RpcRequest
 from sentinel_market.coordinator.gateway.rpc_relay import RpcRelay
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.deployer import read_currency
+from sentinel_market.network.chain.gas import MIN_TYPICAL_GAS
 from sentinel_market.network.chain.plan import TransactionPlan
 from sentinel_market.network.chain.staking import RESERVE_TRANSACTIONS, gas_reserve
 from sentinel_market.network.manifest import Network
@@ -112,6 +113,18 @@ def test_the_fees_of_an_op_chain_are_counted(network: Network, op_chain: LocalCh
     assert gas_reserve(member) > RESERVE_TRANSACTIONS * (data_fee + operator_fee)
 
 
+@contextmanager
+def serve_relay(network: Network) -> Iterator[str]:
+    relay, client = RpcRelay(network, archive=None), ClientAddress(ip="127.0.0.1", is_exempt=True)
+
+    def answer(body: bytes) -> bytes:
+        relay.clear_shared_reads()
+        return asyncio.run(relay.forward(RpcRequest.model_validate_json(body), client)).encode()
+
+    with closing(relay), closing(RpcProxy(answer)) as proxy:
+        yield proxy.url
+
+
 def test_the_relay_passes_on_the_prices_and_a_large_transaction(dear_network: Network, op_chain: LocalChain) -> None:
     install_fee_oracle(op_chain.provider, wei_per_byte=10**13, operator_fee=10**9)
     # This code stands in for a first record of many workers: it fills 200 new storage slots.
@@ -119,19 +132,23 @@ def test_the_relay_passes_on_the_prices_and_a_large_transaction(dear_network: Ne
     key, plan = new_key(), TransactionPlan()
     op_chain.rpc("anvil_setBalance", key.address, hex(10**20))
     op_chain.rpc("evm_mine")
-    relay, client = RpcRelay(dear_network, archive=None), ClientAddress(ip="127.0.0.1", is_exempt=True)
 
-    def answer(body: bytes) -> bytes:
-        relay.clear_shared_reads()
-        return asyncio.run(relay.forward(RpcRequest.model_validate_json(body), client)).encode()
-
-    with closing(relay), closing(RpcProxy(answer)) as proxy:
-        member = ChainClient.connect(replace(dear_network, rpc=(proxy.url,)), key=key, plan=plan)
+    with serve_relay(dear_network) as url:
+        member = ChainClient.connect(replace(dear_network, rpc=(url,)), key=key, plan=plan)
         assert gas_reserve(member) == gas_reserve(ChainClient.connect(dear_network))
         member.market.close_job("11" * 32)
 
     (planned,) = plan.transactions
     assert planned.gas > 2**24
+
+
+def test_a_relay_that_refuses_the_probe_keeps_nobody_from_withdrawing(
+    network: Network, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sentinel_market.coordinator.gateway.rpc_filter.STATE_PROBE", b"")
+    with serve_relay(network) as url:
+        member = ChainClient.connect(replace(network, rpc=(url,)))
+        assert gas_reserve(member) == RESERVE_TRANSACTIONS * MIN_TYPICAL_GAS * member.transactor.gas_price()
 
 
 def test_an_interrupted_payment_in_usdt_blocks_no_larger_one(network: Network) -> None:
