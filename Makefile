@@ -30,6 +30,8 @@ ABI := sentinel_market/network/chain/abi
 VENDOR := sentinel_market/coordinator/static/vendor
 
 export HARDHAT_DISABLE_TELEMETRY := true
+# Without cached bytecode, each process of a demo or of pytest would compile its modules again.
+unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help setup setup-dev contracts demo demo-run real-run bench bench-paper bench-table test test-slow test-all test-contracts test-python test-services wheel
 .PHONY: docs test-wheel test-detector test-docs test-kernels hooks reference pictures
@@ -155,11 +157,11 @@ wheel: $(VENDOR)/ethers.min.js ## a wheel in dist/; with the extra [network], it
 # of the libraries, which Python compiles and caches on first use.
 demo: ## fine-tune a small public model on this machine while a worker cheats; options in ARGS, e.g. ARGS='--offline'
 	@$(MAKE) --silent --jobs=2 IN_SETUP=1 $(RUNNABLE)
-	@env -u PYTHONDONTWRITEBYTECODE $(BIN)/sentinel-lab demo $(ARGS)
+	@$(BIN)/sentinel-lab demo $(ARGS)
 
 demo-run: ## play an open run on this machine: backers fund a tiny model, and volunteers come and go
 	@$(MAKE) --silent --jobs=2 IN_SETUP=1 $(RUNNABLE)
-	@env -u PYTHONDONTWRITEBYTECODE $(BIN)/sentinel-lab demo-run $(ARGS)
+	@$(BIN)/sentinel-lab demo-run $(ARGS)
 
 real-run: setup-dev ## two pipelines on home links learn English, in up to two hours; needs PostgreSQL, SeaweedFS and Chromium
 	@$(BIN)/sentinel-lab real-run $(ARGS)
@@ -197,7 +199,7 @@ test-python: setup-dev
 	@$(PYTEST) -rfE -n $(TEST_PROCESSES) --dist loadgroup --no-loadscope-reorder --ignore tests/integration/services --slow=$(SLOW) $(PYTEST_ARGS)
 
 test-docs: setup-dev ## run the commands of all pages, and the examples, on a tiny model
-	@$(BIN)/python -m pytest -rfEP -m '' tests/e2e/test_docs.py tests/e2e/test_examples.py $(PYTEST_ARGS)
+	@$(BIN)/python -m pytest -rfEP -m '' tests/e2e/test_docs.py tests/e2e/test_tutorial.py tests/e2e/test_examples.py $(PYTEST_ARGS)
 
 test-services: setup-dev ## the tests with PostgreSQL, PgBouncer, SeaweedFS, Valkey, HAProxy, Prometheus and Chromium; it names those that are not installed
 	@$(BIN)/python -m tests.integration.services -rfE -n 2 --dist loadgroup --no-loadscope-reorder $(PYTEST_ARGS)

@@ -56,6 +56,13 @@ def run_example(*command: str | Path, timeout: float = 600, exit_code: int = 0) 
     return log.read_text()
 
 
+def test_the_detector_bans_no_honest_rank() -> None:
+    """test_installed.py runs this example with its liar."""
+    output = run_example(sys.executable, EXAMPLES / "detector" / "pipeline.py", "--honest")
+    assert "step 100: loss" in output
+    assert "banned" not in output
+
+
 def test_chat() -> None:
     run_example(EXAMPLES / "chat" / "run.sh")
 

@@ -151,13 +151,6 @@ def test_the_wheel_contains_the_detector_and_does_not_depend_on_it(wheel: Path) 
 
 
 def test_the_detector_installs_alone_and_its_example_bans_only_the_liar(tmp_path: Path) -> None:
-    def find_bans(venv: Path, *options: str) -> list[str]:
-        # With -I, Python ignores PYTHONPATH and the user's own packages.
-        command = [venv / "bin" / "python", "-I", ROOT / "examples" / "detector" / "pipeline.py", *options]
-        output = subprocess.run(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True, check=True).stdout
-        assert "loss" in output
-        return re.findall(r"rank (\d+) is banned", output)
-
     sources = set(DETECTOR.iterdir())
     with install(DETECTOR, tmp_path / "venv") as venv:
         assert {path.name for path in set(DETECTOR.iterdir()) - sources} <= {"__pycache__"}
@@ -169,8 +162,11 @@ def test_the_detector_installs_alone_and_its_example_bans_only_the_liar(tmp_path
         modules = {path.name for path in DETECTOR.glob("*.py")}
         assert {path.name for path in (site_packages / "sentinel_detector").iterdir()} == {*modules, "py.typed"}
 
-        assert find_bans(venv) == ["1"]
-        assert find_bans(venv, "--honest") == []
+        # With -I, Python ignores PYTHONPATH and the user's own packages.
+        command = [venv / "bin" / "python", "-I", ROOT / "examples" / "detector" / "pipeline.py"]
+        output = subprocess.run(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True, check=True).stdout
+    assert "loss" in output
+    assert re.findall(r"rank (\d+) is banned", output) == ["1"]
 
 
 def test_a_network_starts_on_hardhat_and_serves_its_page(folder: Path) -> None:

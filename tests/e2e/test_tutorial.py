@@ -9,7 +9,7 @@ import pytest
 from tests.support.shared_network import assert_no_verifier_has_crashed
 from tests.support.tutorial import TUTORIAL, follow_tutorial
 
-pytestmark = [pytest.mark.e2e, pytest.mark.live, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.e2e, pytest.mark.docs, pytest.mark.live, pytest.mark.timeout(1200)]
 
 
 def mask_ids(text: str) -> str:

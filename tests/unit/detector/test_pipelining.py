@@ -1,5 +1,6 @@
 """`guard` in torch's real pipeline engine: with four ranks over gloo, and with all stages in this process."""
 
+import importlib
 from collections import Counter
 from pathlib import Path
 
@@ -103,11 +104,17 @@ def run_replica(rank, folder):
     torch.save((detector.history[-1].worker, detector.history[-1].status), folder / f"replica-{rank}.pt")
 
 
+def run_ranks(_, folder):
+    """Fork the ranks from a new process, which has no threads yet. They then share its imports."""
+    importlib.import_module("torch._dynamo")  # Each rank's optimizer would import it.
+    for is_restart in (False, True):
+        torch.multiprocessing.start_processes(run_rank, (folder, is_restart), nprocs=STAGES, start_method="fork")
+
+
 @pytest.fixture(scope="module")
 def reports(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("reports")
-    for is_restart in (False, True):
-        torch.multiprocessing.spawn(run_rank, (folder, is_restart), nprocs=STAGES)
+    torch.multiprocessing.spawn(run_ranks, (folder,))
     return folder
 
 

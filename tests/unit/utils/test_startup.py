@@ -71,7 +71,8 @@ def test_the_launcher_has_no_thread_when_it_forks_after_its_imports() -> None:
 def test_the_summary_is_the_last_line_of_pytest(tmp_path: Path, processes: str) -> None:
     test = tmp_path / "test_failure.py"
     test.write_text("import torch._dynamo\n\ndef test_failure():\n    assert False\n")
-    done = run_python("-m", "pytest", "-p", "tests.conftest", "-p", "no:cacheprovider", "-n", processes, str(test))
+    plugins = ["--disable-plugin-autoload", "-p", "xdist", "-p", "tests.conftest", "-p", "no:cacheprovider"]
+    done = run_python("-m", "pytest", *plugins, "-n", processes, str(test))
     assert (done.returncode, done.stderr) == (1, "")
     assert "1 failed" in done.stdout.splitlines()[-1]
 

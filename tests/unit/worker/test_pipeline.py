@@ -22,6 +22,7 @@ from testbed.in_memory import JOB
 from testbed.models import load_test_model
 from testbed.scripted_job import FIRST, ROUNDS, ScriptedJob, scale
 from tests.support.quantized import write_wide_model
+from tests.support.variants import soak
 from tests.unit.verifier.pay import read_pay
 from tests.unit.worker.holder import Holder
 from tests.unit.worker.test_round import make_member, run_before
@@ -88,8 +89,14 @@ def assert_released(job: ScriptedJob, steps: int) -> None:
     assert not job.dropped
 
 
-@pytest.mark.parametrize("is_portable", [False, True], ids=["native", "portable"])
-@pytest.mark.parametrize("method", ["lora", "qlora", "full", "streamed"])
+@pytest.mark.parametrize(
+    ("method", "is_portable"),
+    [
+        *((method, False) for method in ("lora", "qlora", "full", "streamed")),
+        ("streamed", True),
+        *(soak(method, True) for method in ("lora", "qlora", "full")),
+    ],
+)
 def test_its_steps_pass_the_replay_of_the_whole_replica(
     lora: ModelSection, full: ModelSection, tmp_path: Path, method: str, is_portable: bool
 ) -> None:
