@@ -15,9 +15,9 @@ from lab.harness.tables import print_table
 from sentinel_market.protocol.messages import RoundMessage, collect_drops
 
 CASES: Final = {
-    "checks": "the EMA check and the loss check, without random audits",
-    "audits": "both checks and random audits",
-    "control": "no check and no random audit",
+    "checks": "the EMA check and the loss check, without random replays",
+    "audits": "both checks and random replays",
+    "control": "no check and no random replay",
 }
 _FIGURE_CASES: Final = ("checks", "control")
 

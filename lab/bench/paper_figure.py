@@ -20,7 +20,7 @@ def draw_losses(*, clean: Mapping[int, float], undefended: Run, defended: Run) -
 def _draw_curves(axes: Axes, *, clean: Mapping[int, float], undefended: Run, defended: Run) -> None:
     setup = defended.setup
     title = f"{len(defended.cheats) // setup.stages} of {setup.replicas} workers in each stage cheat"
-    set_titles(axes, title, "Validation loss of a tiny Llama, without random audits")
+    set_titles(axes, title, "Validation loss of a tiny Llama, without random replays")
     kilotokens_per_step = BATCH_SIZE * SEQ_LEN / 1000
     under_attack = []
     for curve, name, color, width in (
@@ -49,7 +49,7 @@ def _draw_mesh(axes: Axes, run: Run) -> None:
     for slots, face, edge, label in (
         (range(setup.replicas * setup.stages), LIGHT_GREY, LIGHT_GREY, None),
         ([worker.slot for worker in caught], RED, RED, "cheat, out after these rounds of lies"),
-        ([worker.slot for worker in run.cheats.keys() - caught], "white", RED, "cheat, left to random audits"),
+        ([worker.slot for worker in run.cheats.keys() - caught], "white", RED, "cheat, left to random replays"),
     ):
         if slots:
             stages, replicas = [slot % setup.stages for slot in slots], [slot // setup.stages for slot in slots]
