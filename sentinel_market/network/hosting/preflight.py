@@ -22,7 +22,8 @@ _BLOCK_NUMBER_PROBE: Final = bytes.fromhex("435f5260205ff3")
 """This code returns `block.number`."""
 _MAX_CODE_BYTES: Final = 24_576
 """The largest contract by EIP-170. Longer creation code, as that of the factory with its pool, makes two contracts."""
-_UNSUPPORTED_METHOD_CODES: Final = (-32601, -32004)  # EIP-1474
+_UNSUPPORTED_METHOD_CODES: Final = (-32600, -32601, -32004)
+"""Codes of EIP-1474. Our request is valid JSON-RPC, so a node that calls it invalid (-32600) refuses its method."""
 _UNKNOWN_HASH: Final = "0x" + "11" * 32
 
 

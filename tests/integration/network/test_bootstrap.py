@@ -124,6 +124,13 @@ def test_one_error_names_all_that_each_node_lacks(localnet, tmp_path):
     assert localnet.chain.provider.w3.eth.get_transaction_count(operator) == 0
 
 
+def test_a_read_only_node_that_calls_a_transaction_an_invalid_request_is_refused(localnet, tmp_path):
+    with faulty_node(localnet.url) as node:
+        node.fault = always(error(-32600, "this endpoint is read-only"), "eth_sendRawTransaction")
+        with pytest.raises(ChainMismatchError, match=r"eth_sendRawTransaction: .*read-only"):
+            make_bootstrapper(tmp_path, node.url).deploy(TransactionPlan())
+
+
 def test_a_chain_without_a_base_fee_is_refused(localnet, tmp_path):
     def drop_base_fee(request):
         if request["method"] != "eth_getBlockByNumber":
