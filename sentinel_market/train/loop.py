@@ -237,10 +237,21 @@ class LocalRun:
             raise ConfigError(f"another process has trained in {self._folder.path} meanwhile; repeat the command")
         blobs = self._folder.read_blobs(self.spec, state.checkpoint)
         self.metrics = state.metrics
+        self._restore_harmful_rounds()
         self.validation = state.validation
         self.saved_steps = state.steps
         self._start_rows = state.start_rows
         return blobs
+
+    def _restore_harmful_rounds(self) -> None:
+        """Add the counts that release 0.30 did not save. Before a run's last round, all updates have equal steps."""
+        num_updates = self.spec.parallelism.replicas * self.spec.parallelism.devices
+        harmful_rounds = 0
+        for step, metrics in self.metrics.items():
+            is_harmful = 2 * metrics.get(LEFT_OUT_UPDATES, 0) > num_updates
+            harmful_rounds = harmful_rounds + 1 if is_harmful else 0
+            if is_harmful:
+                self.metrics[step] = {_HARMFUL_ROUNDS_METRIC: harmful_rounds, **metrics}
 
     def _forget_if_untrained(self) -> None:
         """Leave no state behind if the run ends before it has saved a step."""

@@ -732,6 +732,21 @@ def test_a_resumed_run_remembers_its_first_rows_and_its_left_out_rounds(monkeypa
         train(plan("model", **options), "model")
 
 
+def test_a_run_of_release_0_30_resumes_with_its_left_out_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
+    options = {"replicas": 2, "local_steps": 2, "steps": 40}
+    with monkeypatch.context() as patch:
+        patch.setattr(device_trainer, "measure_gradient_rows", Mock(return_value=10**6))  # No merge has so many.
+        with start(plan("model", **options)) as run:
+            assert next(islice(run.train(), 2, None)).step == 8
+    file = Path("model/run-state/state.json")
+    state = json.loads(file.read_text())
+    assert [metrics.pop("harmful_rounds") for metrics in state["metrics"].values()] == [1, 2]
+    file.write_text(json.dumps(state))
+
+    with pytest.raises(DivergedError, match="step 12"):
+        train(plan("model", **options), "model")
+
+
 def test_a_resumed_run_keeps_its_threads_and_warns_of_other_bits() -> None:
     with class_settings(1):
         planned = plan()
