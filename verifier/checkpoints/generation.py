@@ -18,7 +18,7 @@ from tokenizers import Tokenizer
 from torch import Tensor
 
 from sentinel_market.engine.config.spec import ModelSection
-from sentinel_market.engine.models.hub import download_files
+from sentinel_market.engine.models.hub import download_small_files
 from sentinel_market.engine.stages.inference import InferenceModel
 from sentinel_market.node.participant import Participant
 from sentinel_market.protocol.job import MAX_TOKENIZER_BYTES, JobSpec
@@ -112,7 +112,7 @@ def _generate(model: ModelSection, weights: Sequence[Tensor], blob: bytes, worki
     network = InferenceModel(model, weights)
     limit_memory(working_bytes)
     if model.is_on_hub:
-        folder = download_files(model, ["tokenizer.json"], max_bytes=MAX_TOKENIZER_BYTES)
+        folder = download_small_files(model, ["tokenizer.json"], max_bytes=MAX_TOKENIZER_BYTES)
         tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
     else:
         tokenizer = Tokenizer.from_str(json.loads(blob)["tokenizer_json"])

@@ -6,10 +6,12 @@ bypass it: `stream_file` hands their bytes to the store, which keeps only the te
 A file is streamed whole, because the hub lists no digest for a part of one.
 """
 
+import logging
 import re
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from fnmatch import fnmatch
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
@@ -19,7 +21,7 @@ from pydantic import TypeAdapter
 
 from sentinel_market.engine.config.spec import ModelSection, WeightFile
 from sentinel_market.engine.models.catalog import Catalog, read_raw_headers
-from sentinel_market.engine.models.folder import INDEX_FILE, weight_files
+from sentinel_market.engine.models.folder import INDEX_FILE, MAX_SMALL_FILE_BYTES, weight_files
 from sentinel_market.engine.models.store import Chunks
 from sentinel_market.utils.errors import ConfigError, DownloadError
 from sentinel_market.utils.library_errors import short_reason
@@ -50,6 +52,11 @@ _RETRY_ONLY_RATE_LIMITS: Final[dict[str, Any]] = {
 }
 """With these, the hub's client waits for the time that a 429 names. Other failures come at once, for the fallbacks."""
 _HUB_NAME: Final = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*", re.ASCII)
+
+# `download_small_files` asks for no file on purpose, and the hub's client would warn of that.
+logging.getLogger("huggingface_hub._snapshot_download").addFilter(
+    lambda record: "allow_patterns=[]" not in record.getMessage()
+)
 
 
 class HubUnreachableError(DownloadError):
@@ -181,33 +188,31 @@ def stream_file(
                 time.sleep(pause)
 
 
-def download_small_files(model: ModelSection, patterns: Sequence[str] = SMALL_FILES) -> Path:
+def download_small_files(
+    model: ModelSection, patterns: Sequence[str] = SMALL_FILES, *, max_bytes: int = MAX_SMALL_FILE_BYTES
+) -> Path:
     """Download the model's files that match these patterns. Return their folder in the hub's cache.
 
     Raises:
-        ConfigError: The hub has no such model, or gives it only after a login.
+        ConfigError: The hub has no such model, gives it only after a login, or lists more than `max_bytes` for a file.
         HubUnreachableError: The hub does not answer, and the files are not in its cache.
     """
-    from huggingface_hub import snapshot_download
+    from huggingface_hub import get_cached_repo_tree, snapshot_download
+    from huggingface_hub.errors import CachedRepoTreeNotFoundError
     from huggingface_hub.utils.tqdm import disable_progress_bars
 
-    def download() -> str:
-        return snapshot_download(model.name, revision=model.revision or None, allow_patterns=list(patterns))
+    def download(revision: str | None, wanted: list[str]) -> Path:
+        call = partial(snapshot_download, model.name, revision=revision, allow_patterns=wanted)
+        with disable_progress_bars(), _hub_errors(model):
+            return Path(outwait_rate_limit(call))
 
-    with disable_progress_bars(), _hub_errors(model):
-        return Path(outwait_rate_limit(download))
-
-
-def download_files(model: ModelSection, names: Sequence[str], *, max_bytes: int) -> Path:
-    """Like `download_small_files`, but raise ConfigError first if the hub lists more than `max_bytes` for a file."""
-    from huggingface_hub import RepoFile, list_repo_tree
-
-    with _hub_errors(model):
-        entries = list(list_repo_tree(model.name, revision=model.revision or None))
-    for entry in entries:
-        if isinstance(entry, RepoFile) and entry.path in names and entry.size > max_bytes:
-            raise ConfigError(f"{entry.path} of {model.name} has more than {max_bytes:,} bytes; choose another")
-    return download_small_files(model, names)
+    # A download of no file caches the commit's list of files. Unlike `list_repo_tree`, it also works offline.
+    commit = download(model.revision or None, []).name
+    with suppress(CachedRepoTreeNotFoundError):  # The hub is away, and another program has filled the cache.
+        for file in get_cached_repo_tree(model.name, revision=commit):
+            if file.size > max_bytes and any(fnmatch(file.path, pattern) for pattern in patterns):
+                raise ConfigError(f"{file.path} of {model.name} has more than {max_bytes:,} bytes; choose another")
+    return download(commit, list(patterns))
 
 
 def outwait_rate_limit[T](call: Callable[[], T]) -> T:

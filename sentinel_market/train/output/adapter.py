@@ -122,7 +122,7 @@ def read_adapter(name: str) -> Adapter:
         repository, _, revision = name.partition("@")
         section = ModelSection(name=repository, revision=revision)
         files = [ADAPTER_CONFIG_FILE, ADAPTER_FILE, *_TEMPLATE_FILES]
-        folder = hub.download_files(section, files, max_bytes=_MAX_DOWNLOAD_BYTES)
+        folder = hub.download_small_files(section, files, max_bytes=_MAX_DOWNLOAD_BYTES)
         name = f"{repository}@{folder.name}"  # A snapshot is named after its commit.
     record = None
     chat_template = read_chat_template(folder)

@@ -25,7 +25,7 @@ from sentinel_market.engine.models.base_model import (
     require_base_model,
     resolve_model,
 )
-from sentinel_market.engine.models.folder import describe_folder
+from sentinel_market.engine.models.folder import MAX_SMALL_FILE_BYTES, describe_folder
 from sentinel_market.engine.models.hub import HubUnreachableError, hub_restriction, is_served_without_token, stream_file
 from sentinel_market.engine.models.quantization import quantize_nf4
 from sentinel_market.engine.models.store import (
@@ -156,6 +156,15 @@ def test_a_stored_model_needs_no_hub(hub):
     assert store_weights(resolve()) == model
 
 
+def test_a_cache_without_a_list_of_files_needs_no_hub(hub, tmp_path, monkeypatch):
+    monkeypatch.setattr("time.sleep", lambda _: None)  # The hub's client tries again for a long time.
+    model = resolve()
+    (lists,) = (tmp_path / "hub").glob("*/trees")
+    shutil.rmtree(lists)
+    hub.online = False
+    assert resolve() == model
+
+
 def test_weights_that_the_user_has_downloaded_serve_only_named_submitters(hub, monkeypatch):
     monkeypatch.setattr("time.sleep", lambda _: None)  # The hub's client tries again for a long time.
     model = resolve()
@@ -265,6 +274,19 @@ def test_named_chat_templates_are_downloaded(hub):
     (hub.folder / "additional_chat_templates" / "tool_use.jinja").write_text("tools")
     _, snapshot = resolve_model(ModelSection(name=NAME, seq_len=16))
     assert load_tokenizer(snapshot).chat_template["tool_use"] == "tools"
+
+
+@pytest.mark.parametrize("name", ["tokenizer.json", "config.json", "additional_chat_templates/tool_use.jinja"])
+def test_nothing_is_downloaded_if_the_hub_lists_a_huge_small_file(hub, monkeypatch, caplog, name):
+    (hub.folder / "additional_chat_templates").mkdir()
+    (hub.folder / "additional_chat_templates" / "tool_use.jinja").write_text("tools")
+    describe = hub.describe
+    huge = {"size": MAX_SMALL_FILE_BYTES + 1}
+    monkeypatch.setattr(hub, "describe", lambda file: describe(file) | (huge if file == hub.folder / name else {}))
+    with pytest.raises(ConfigError, match=f"{name} of {NAME} has more than"):
+        resolve()
+    assert hub.downloads == []
+    assert "No files matched" not in caplog.text
 
 
 def resolve() -> ModelSection:
