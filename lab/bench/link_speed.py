@@ -17,13 +17,12 @@ import argparse
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import ExitStack
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
 from typing import Any, Final
-from unittest import mock
 
 from lab.bench.paced_stage import STEP_MARK
 from lab.bench.programs import VERIFIER, make_spec, post_job
@@ -31,7 +30,6 @@ from lab.harness.tables import print_table
 from sentinel_market.engine.config.spec import ModelSection
 from sentinel_market.engine.models.architecture import with_architecture, with_narrow_boundaries
 from sentinel_market.estimates.step_time import loading_seconds
-from sentinel_market.network.hosting import launch
 from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.limits import MAX_ROUND_SECONDS, StorageCaps
 from sentinel_market.submitter.quoting.job_time import JobWorkload
@@ -117,8 +115,8 @@ def time_steps(plan: JobPlan, channels: int, *, num_steps: int, run: str) -> lis
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         link = {"uplink": worker.uplink, "downlink": worker.downlink, "round_trip": worker.round_trip_ms / 1000}
         proxies = [stack.enter_context(ShapingProxy(port, **link)) for _ in range(STAGES if has_links else 0)]
-        with _enlarge_relay():
-            network = stack.enter_context(LabNetwork(directory, options={**WITHOUT_FEES, "port": port}))
+        options = {**WITHOUT_FEES, "port": port, "max_relay_gb": _RELAY_GB}  # All channels exceed the default relay.
+        network = stack.enter_context(LabNetwork(directory, options=options))
         post_job(network, spec, python_sources().corpus(SEQ_LEN).to_bytes())
         network.start_program(VERIFIER, ["lab.bench.paced_stage", "verifier", VERIFIER], num_peers=STAGES)
         stack.callback(network.kill, VERIFIER)
@@ -131,16 +129,6 @@ def time_steps(plan: JobPlan, channels: int, *, num_steps: int, run: str) -> lis
             stack.callback(network.kill, name)  # A worker that is asked to stop would finish its round.
         starts = [_wait_for_step(network, step) for step in range(1 + num_steps)]
     return [end - start for start, end in pairwise(starts)]
-
-
-def _enlarge_relay() -> AbstractContextManager[object]:
-    """Give a new network's coordinator a flag that `sentinel network up` lacks. All channels exceed its default."""
-    list_arguments = launch._coordinator_arguments
-
-    def with_flag(*args: Any, **kwargs: Any) -> list[str]:
-        return [*list_arguments(*args, **kwargs), f"--max-relay-gb={_RELAY_GB}"]
-
-    return mock.patch.object(launch, "_coordinator_arguments", with_flag)
 
 
 def _wait_for_step(network: LabNetwork, step: int) -> float:

@@ -7,15 +7,28 @@ are files such as training data and checkpoints. The *gateway* settings are its 
 import ipaddress
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import click
 
-from sentinel_market.cli.common import PATH, CommandContext, command
+from sentinel_market.cli.common import PATH, CommandContext, combine_options, command
 from sentinel_market.coordinator.settings import GB, MESSAGES_PER_GB, GatewaySettings
 from sentinel_market.utils.files import exists
 from sentinel_market.utils.logs import start_logging
 from sentinel_market.utils.startup import end_startup
+
+STORAGE_LIMITS: Final = (
+    ("--max-account-gb", 20_000, "Storage per submitter, beyond which new jobs are rejected."),
+    ("--max-job-gb", 10_000, "Maximum storage per job."),
+    (
+        "--max-unaccepted-gb",
+        4,
+        "Maximum storage per job awaiting acceptance. A submitter gets 4 times this, and all together 16 times.",
+    ),
+    ("--max-blob-gb", 100, "Maximum size of a blob."),
+    ("--max-relay-gb", 8, "Memory for the tensors between pipeline stages. One job gets at most half."),
+)
+"""The flag, the default and the help of each limit that `sentinel network up` can pass on to its coordinator."""
 
 
 def _limit(flag: str, default: float, text: str, *, least: int = 1, most: int | None = None) -> Callable[[Any], Any]:
@@ -48,15 +61,7 @@ def _limit(flag: str, default: float, text: str, *, least: int = 1, most: int | 
     metavar="URL",
     help="valkey://HOST:PORT instead of memory, for pipelines. If it has a password, set SENTINEL_RELAY instead.",
 )
-@_limit("--max-account-gb", 20_000, "Storage per submitter, beyond which new jobs are rejected.")
-@_limit("--max-job-gb", 10_000, "Maximum storage per job.")
-@_limit(
-    "--max-unaccepted-gb",
-    4,
-    "Maximum storage per job awaiting acceptance. A submitter gets 4 times this, and all together 16 times.",
-)
-@_limit("--max-blob-gb", 100, "Maximum size of a blob.")
-@_limit("--max-relay-gb", 8, "Memory for the tensors between pipeline stages. One job gets at most half.")
+@combine_options(*(_limit(*limit) for limit in STORAGE_LIMITS))
 @click.option("--tls-certificate", type=PATH, metavar="FILE", help="The certificate chain (PEM).")
 @click.option("--tls-key", type=PATH, metavar="FILE", help="Its private key (PEM).")
 @click.option(

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
 import click
 
-from sentinel_market.cli.common import DEFAULT_DEVICE_HELP, CommandContext, subcommand
+from sentinel_market.cli.common import DEFAULT_DEVICE_HELP, CommandContext, combine_options, subcommand
+from sentinel_market.cli.coordinator import STORAGE_LIMITS
 from sentinel_market.cli.output import format_fields
 from sentinel_market.cli.owner import COMMANDS as OWNER_COMMANDS
 from sentinel_market.cli.verifiers import verifiers
@@ -111,6 +113,9 @@ for _command in (verifiers, *OWNER_COMMANDS):
     metavar="https://HOST[:PORT]|none",
     help="Members download from S3 directly, at this public endpoint. It changes the join line.",
 )
+@combine_options(
+    *(click.option(flag, type=click.IntRange(1), help=f"{text} [{default}]") for flag, default, text in STORAGE_LIMITS)
+)
 @click.option("--min-stake", metavar="AMOUNT", help="Minimum stake per slot. [0.1; real: 1]")
 @click.option(
     "--min-deposit",
@@ -174,7 +179,10 @@ def up(context: CommandContext, *, share: str | None, detach: bool, service: boo
         _print_ready(context, run_detached(context.settings, share, given, show_progress=context.print_note))
         return
     start_logging()
-    ensure_page_libraries()  # The coordinator would do that only after the contracts are paid for.
+    # The coordinator starts only after the contracts are paid for, so what it needs is tried first.
+    ensure_page_libraries()
+    if "rpc" in given and not exists(folder.coordinator_file):
+        _require_usable_storage(given, folder.path)
     with suppress(KeyboardInterrupt), interruptible(), run_network(context.settings, share, given) as running:
         _print_ready(context, os.getpid())
         running.run_forever()
@@ -182,6 +190,22 @@ def up(context: CommandContext, *, share: str | None, detach: bool, service: boo
         context.print_note(_DELETED_TEXT)
     else:
         context.print_note("The network is down. The same command brings it back.")
+
+
+def _require_usable_storage(given: dict[str, Any], directory: Path) -> None:
+    """Open the given database, bucket and relay as the coordinator will. Raises ConfigError."""
+    if "database" in given:
+        from sentinel_market.coordinator.database.engine import DatabaseEngine
+
+        DatabaseEngine(given["database"]).close()
+    if "blobs" in given:
+        from sentinel_market.coordinator.storage.s3 import S3BlobStore
+
+        S3BlobStore(given["blobs"], directory)
+    if "relay" in given:
+        from sentinel_market.coordinator.storage.valkey import ValkeyRelayStore
+
+        ValkeyRelayStore(given["relay"], network="", max_bytes=0).close()
 
 
 def _print_ready(context: CommandContext, pid: int) -> None:

@@ -60,6 +60,15 @@ _INHERITED_SETTINGS: Final = ("SENTINEL_LOG_FORMAT", "SENTINEL_DEBUG", "SENTINEL
 """The only `SENTINEL_*` variables that all programs inherit from the operator."""
 _SECRET_OPTIONS: Final = ("rpc", "database", "relay")
 """These URLs may contain passwords, so they never appear in a command line."""
+_COORDINATOR_OPTIONS: Final = {
+    "blobs",
+    "max_account_gb",
+    "max_job_gb",
+    "max_unaccepted_gb",
+    "max_blob_gb",
+    "max_relay_gb",
+}
+"""The coordinator has flags of the same names."""
 
 
 @dataclass(frozen=True)
@@ -337,9 +346,7 @@ def _coordinator_arguments(folder: NetworkFolder, options: ShareOptions, address
         arguments += ["--trusted-proxy", HOST]
     elif has_tls:
         arguments += ["--tls-certificate", str(folder.tls_file), "--tls-key", str(folder.tls_file)]
-    if options.blobs is not None:
-        arguments += ["--blobs", options.blobs]
-    return arguments
+    return arguments + to_arguments(options.model_dump(include=_COORDINATOR_OPTIONS, exclude_none=True))
 
 
 def _base_environment(folder: NetworkFolder) -> dict[str, str]:

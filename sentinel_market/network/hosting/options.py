@@ -60,6 +60,7 @@ class ShareOptions(BaseModel):
         blobs: The S3 URL at which the coordinator keeps the jobs' data and checkpoints. None uses files.
         relay: The URL of the Valkey server for the tensors of pipelines. None uses the coordinator's memory.
         store_url: See `Manifest.store_url`. It may change, and the network then has a new join line.
+        max_*_gb: The coordinator's limits of the same names. None leaves its default.
         device: The device of the operator's verifiers. With None they choose, as `sentinel join` does.
         private_for: The submitters for which the operator's verifiers serve models that are not public.
         verifier: The accounts that are admitted at the start. Without any, the operator runs `min_verifiers`.
@@ -84,6 +85,11 @@ class ShareOptions(BaseModel):
     blobs: str | None = None
     relay: str | None = Field(default=None, repr=False)
     store_url: str | None = Field(default=None, pattern=STORE_URL_PATTERN)
+    max_account_gb: int | None = None
+    max_job_gb: int | None = None
+    max_unaccepted_gb: int | None = None
+    max_blob_gb: int | None = None
+    max_relay_gb: int | None = None
     device: str | None = None
     private_for: tuple[str, ...] = Field(default=(), max_length=MAX_PRIVATE_SUBMITTERS)
     verifier: tuple[str, ...] = ()
