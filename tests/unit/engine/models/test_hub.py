@@ -159,8 +159,9 @@ def test_a_stored_model_needs_no_hub(hub):
 def test_a_cache_without_a_list_of_files_needs_no_hub(hub, tmp_path, monkeypatch):
     monkeypatch.setattr("time.sleep", lambda _: None)  # The hub's client tries again for a long time.
     model = resolve()
-    (lists,) = (tmp_path / "hub").glob("*/trees")
-    shutil.rmtree(lists)
+    # The hub's client also keeps the lists in memory, by their paths.
+    copy = shutil.copytree(tmp_path / "hub", tmp_path / "copy", symlinks=True, ignore=shutil.ignore_patterns("trees"))
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(copy))
     hub.online = False
     assert resolve() == model
 
