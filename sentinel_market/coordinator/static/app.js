@@ -22,7 +22,7 @@ const ROUTES = [
   { pattern: /^#\/jobs(?:\/([1-9]\d{0,8}))?$/, paths: (page = 1) => [`/api/jobs?page=${page}`], render: renderJobs },
   {
     pattern: /^#\/job\/([1-9]\d{0,14})(?:\/worker\/(\d{1,3}-\d{1,9}))?$/,
-    paths: (number, worker) => [`/api/jobs/${number}${worker ? `?worker=${worker}` : ""}`],
+    paths: (number, worker) => [`/api/jobs/${number}${worker ? `?worker=${worker}` : ""}`, JOIN_PATH],
     render: renderJob,
   },
   {

@@ -10,8 +10,10 @@ const REFUND_HELP = {
   ended: "Each backer withdraws its share of the unspent budget, and again if more pay is returned.",
 };
 const HIGH_PRICES = "At these prices, only sentinel job pledge with --allow-high-prices takes a pledge.";
+const UNCHECKED_PRICES = "It refuses prices that are high or cannot be compared, unless you add --allow-high-prices.";
 const IS_LOCAL = ["localhost", "127.0.0.1", "[::1]"].includes(location.hostname);
 
+const hasHighPrice = ({ prices }) => prices.some((price) => price.is_high);
 const takesPledges = ({ summary }) => summary.state === "funding" && !summary.problem;
 const givesRefunds = ({ summary }) => summary.state in REFUND_HELP && summary.num_backers > 0;
 
@@ -107,7 +109,7 @@ function backerControls(run, session) {
       ["Your pledge", backer.format(amount)],
       refunded > 0n && ["Refunded", backer.format(refunded)],
     ]),
-    takesPledges(run) && (run.prices.some((price) => price.is_high) ? note(HIGH_PRICES) : form),
+    takesPledges(run) && (hasHighPrice(run) ? note(HIGH_PRICES) : form),
     element(
       "div",
       { class: "actions" },
@@ -132,9 +134,15 @@ function actionButton({ isBusy }, action, label, { isPrimary = false, wallet = n
 
 function commandList(run, commands) {
   const { number } = run.summary;
-  const pledge = `sentinel job pledge ${number} AMOUNT --network ${commands.line}`;
+  const [smallest] = run.min_pledge.split(" ");
+  const pledge = `sentinel job pledge ${number} ${smallest} --network ${commands.line}`;
   const refund = `sentinel job refund ${number} --network ${commands.line}`;
-  const help = ["First ", installLink(), `. Pledge at least ${run.min_pledge}. It asks before it pays.`];
+  const help = [
+    "First ",
+    installLink(),
+    `. This pledges the smallest amount, ${run.min_pledge}, which you can raise. It asks before it pays.`,
+    (hasHighPrice(run) || !run.prices.length) && ` ${UNCHECKED_PRICES}`,
+  ];
   return element(
     "ul",
     { class: "commands choices", "data-key": "commands" },

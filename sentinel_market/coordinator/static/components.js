@@ -165,3 +165,17 @@ export const copyable = (text, name) =>
 /** Return an item of a list of `commands`. */
 export const commandItem = (title, command, help) =>
   element("li", { "data-key": title }, element("h3", {}, title), copyable(command, title), help && note(help));
+
+export const JOIN_HELP = "It shows the stake at risk, and asks before it starts to work or stakes your own money.";
+
+/** Return the command that downloads a model, and what its user must do first. */
+export function pullCommand(command, { isPool }) {
+  const walletHelp = isPool && [
+    " For a wallet's pledge, run ",
+    element("code", {}, "sentinel key import backer"),
+    ", and add ",
+    element("code", {}, "--key backer"),
+    " when you pull.",
+  ];
+  return [copyable(command, "the command that downloads the model"), note("First ", installLink(), ".", walletHelp)];
+}

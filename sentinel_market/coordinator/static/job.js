@@ -21,6 +21,7 @@ import {
   notice,
   pageHead,
   progressBar,
+  pullCommand,
   runLink,
   table,
   useNames,
@@ -33,7 +34,7 @@ const SHOWN_EVENTS = 8;
 // A worker can claim a loss of any size.
 export const formatMetric = (value) => (value >= 0.01 && value < 1000 ? value.toFixed(3) : formatFigure(value));
 
-export function renderJob([job], choices) {
+export function renderJob([job, commands], choices) {
   const { summary } = job;
   const [pool, organizer] = job.pool ?? [];
   if (pool) useNames({ ...job.names, [job.submitter]: `Pool ${pool}` });
@@ -51,7 +52,7 @@ export function renderJob([job], choices) {
     tallyCard(job),
     eventsCard(job, choices),
   ];
-  const side = [modelCard(job), throughputCard(job), settingsCard(job), termsCard(job)];
+  const side = [modelCard(job, commands), throughputCard(job), settingsCard(job), termsCard(job)];
   return {
     title: jobTitle(summary),
     content: [
@@ -176,14 +177,19 @@ function eventsCard({ events }, choices) {
   );
 }
 
-function modelCard(job) {
+function modelCard(job, commands) {
   if (!job.summary.recorded_steps) return null;
   const checkpoint = job.ended_at === null ? "newest" : "final";
   const owner = job.pool ? "Any backer" : "The submitter";
+  const pull = `${job.pull_command} --network ${commands.line}`;
   return card(
     "Download the model",
     { hint: `${owner} can pull the ${checkpoint} checkpoint, which is verified against the chain.` },
-    copyable(job.pull_command, "the command that downloads the model"),
+    pullCommand(pull, { isPool: job.pool !== null }),
+    job.trusted?.record > 0 && [
+      note(`Or pull the checkpoint after step ${formatCount(job.trusted.steps)}, before the first suspect update:`),
+      copyable(`${pull} --record ${job.trusted.record}`, "the command for the trusted checkpoint"),
+    ],
   );
 }
 

@@ -9,6 +9,7 @@ import {
   card,
   commandItem,
   descriptionList,
+  JOIN_HELP,
   keyFigures,
   note,
   strong,
@@ -65,23 +66,33 @@ function introduction(market) {
   );
 }
 
-const INSTALL_HELP = "Python 3.14 or newer, on Linux or WSL2. The hash pins the wheel.";
+// Debian's pip installs nothing outside a virtual environment.
+const ACTIVATE = ". ~/sentinel-env/bin/activate";
+const INSTALL_HELP =
+  "It needs Linux or WSL2. With Python 3.15, change the first word. The hash pins the wheel. " +
+  `In a new terminal, repeat "${ACTIVATE}".`;
+const TUNE_HELP =
+  "First save your conversations in train.jsonl, one on each line, such as " +
+  '{"messages": [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello"}]}. ' +
+  "You can name another model or dataset of the Hugging Face Hub. It quotes a price, and asks before it pays.";
 const ROLES = {
-  earn: { label: "Earn", action: "Join as a worker", help: "It shows the stake at risk, and asks before it bonds." },
-  tune: { label: "Train", action: "Submit a job", help: "It quotes a price, and asks before it pays." },
+  earn: { label: "Earn", action: "Join as a worker", help: JOIN_HELP },
+  tune: { label: "Train", action: "Submit a job", help: TUNE_HELP },
   verify: { label: "Verify", action: "Join as a verifier", help: "The network's owner must admit your account." },
 };
 
 function joinCard(market, commands, { role = "earn" }) {
   const labels = Object.entries(ROLES).map(([value, { label }]) => [value, label]);
+  const install = `python3.14 -m venv ~/sentinel-env && ${ACTIVATE} && ${commands.install}`;
+  const start = commands[role].replace("MODEL DATA", "HuggingFaceTB/SmolLM2-135M-Instruct train.jsonl");
   return card(
     "Get started",
     { action: tabs("role", labels, role) },
     element(
       "ol",
       { class: "commands" },
-      commandItem("Install the client", commands.install, INSTALL_HELP),
-      commandItem(ROLES[role].action, commands[role], ROLES[role].help),
+      commandItem("Install the client", install, INSTALL_HELP),
+      commandItem(ROLES[role].action, start, ROLES[role].help),
     ),
     note(
       market.has_faucet && `This is a testnet: joining gives you free ${market.symbol}, which has no value. `,

@@ -9,14 +9,15 @@ import {
   badge,
   card,
   commandItem,
-  copyable,
   descriptionList,
   installLink,
   jobLink,
+  JOIN_HELP,
   keyFigures,
   note,
   notice,
   pageHead,
+  pullCommand,
   strong,
   table,
   twoLines,
@@ -146,7 +147,7 @@ function jobsCard({ jobs }) {
 
 function volunteerCard({ summary, needs, needs_note: needsNote }, commands) {
   if (summary.problem || summary.state === "expired" || summary.state === "ended") return null;
-  const help = ["First ", installLink(), ". It shows the stake at risk, and asks before it bonds."];
+  const help = ["First ", installLink(), ". ", JOIN_HELP];
   return card(
     "Train this run",
     { hint: needsNote },
@@ -228,15 +229,12 @@ function modelCard({ summary, job, checkpoint }, commands) {
   if (summary.state === "running" || !checkpoint) return null;
   const { number } = job.summary;
   const pull = `sentinel job pull ${number} run-${summary.number} --network ${commands.line}`;
-  const importKey = element("code", {}, "sentinel key import backer");
-  const keyFlag = element("code", {}, "--key backer");
   const repo = summary.plan?.proposal.model_repo;
   return card(
     "The model",
     { hint: "Any backer can pull the model while the coordinator keeps it, and publish it with its receipt." },
     repo && twoLines(strong(hubLink(repo)), "The organizer has promised to publish it there. Nobody has checked that."),
-    copyable(pull, "the command that downloads the model"),
-    note("First ", installLink(), ". For a wallet's pledge, run ", importKey, ", and add ", keyFlag, " when you pull."),
+    pullCommand(pull, { isPool: true }),
     descriptionList([
       ["Trained for", plural(summary.trained_steps, "step")],
       ["Last checkpoint", element("code", {}, checkpoint)],

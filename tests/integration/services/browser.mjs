@@ -1,4 +1,4 @@
-// test_browser.py starts this script. Each line of the input names an action, and a line of output says that it passed.
+// test_browser.py starts this script. Each line of the input names an action, and a line of output has its result.
 import assert from "node:assert/strict";
 import { createInterface } from "node:readline";
 import axe from "axe-core";
@@ -8,7 +8,8 @@ import { TestWallet } from "./wallet.mjs";
 const SCREENS = { desktop: { width: 1280, height: 800 }, phone: { width: 360, height: 740 } };
 
 const browser = await chromium.launch({ executablePath: process.argv[2], args: ["--disable-gpu", "--disable-quic"] });
-const context = await browser.newContext({ permissions: ["clipboard-read", "clipboard-write"] });
+// A shared network has a self-signed certificate, and its visitors click through the browser's warning.
+const context = await browser.newContext({ permissions: ["clipboard-read", "clipboard-write"], ignoreHTTPSErrors: true });
 const page = await context.newPage();
 page.setDefaultTimeout(180_000); // A slash needs a second verifier to start torch, which is slow on a loaded machine.
 let origin = "";
@@ -118,9 +119,13 @@ const actions = {
     await page.keyboard.press("Enter");
   },
 
-  async copy(name, expected) {
+  async readCopy(name) {
     await page.getByRole("button", { name }).click();
-    assert.equal(await page.evaluate(() => navigator.clipboard.readText()), expected);
+    return page.evaluate(() => navigator.clipboard.readText());
+  },
+
+  async copy(name, expected) {
+    assert.equal(await actions.readCopy(name), expected);
   },
 
   async focusAndScroll(name) {
@@ -169,8 +174,11 @@ const actions = {
 try {
   for await (const line of createInterface({ input: process.stdin })) {
     const [action, ...parameters] = JSON.parse(line);
-    await actions[action](...parameters);
-    console.log("passed");
+    try {
+      console.log(JSON.stringify({ result: (await actions[action](...parameters)) ?? null }));
+    } catch (error) {
+      console.log(JSON.stringify({ error: error.stack })); // The next test may use this browser too.
+    }
   }
 } finally {
   await browser.close();

@@ -5,8 +5,10 @@ import shutil
 import subprocess
 import threading
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -98,24 +100,33 @@ RUN_PRICES = {
 
 @dataclass(frozen=True)
 class Browser:
-    """Runs the actions of browser.mjs. A failed one prints its reason to the standard error."""
+    """Runs the actions of browser.mjs."""
 
     process: subprocess.Popen[str]
 
-    def run(self, action: str, *parameters: object) -> None:
+    def run(self, action: str, *parameters: object) -> Any:
         assert self.process.stdin is not None
         assert self.process.stdout is not None
         print(json.dumps([action, *parameters]), file=self.process.stdin, flush=True)
-        assert self.process.stdout.readline() == "passed\n", (action, parameters)
+        answer = json.loads(self.process.stdout.readline())
+        if "error" in answer:
+            pytest.fail(f"{action}{parameters}: {answer['error']}")
+        return answer["result"]
+
+
+@contextmanager
+def run_browser(folder: Path) -> Iterator[Browser]:
+    chromium = shutil.which("chromium")
+    assert chromium, "chromium is not on the PATH; on Debian: apt-get install chromium"
+    command = ["node", str(Path(__file__).with_name("browser.mjs")), chromium]
+    with subprocess.Popen(command, cwd=folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        yield Browser(process)
 
 
 @pytest.fixture
 def browser(tmp_path: Path) -> Iterator[Browser]:
-    chromium = shutil.which("chromium")
-    assert chromium, "chromium is not on the PATH; on Debian: apt-get install chromium"
-    command = ["node", str(Path(__file__).with_name("browser.mjs")), chromium]
-    with subprocess.Popen(command, cwd=tmp_path, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
-        yield Browser(process)
+    with run_browser(tmp_path) as running:
+        yield running
 
 
 @pytest.fixture
@@ -202,7 +213,7 @@ def test_all_views_follow_a_live_network(
         browser.run("checkLayout", "job", 4)
         browser.run("clickButton", "events")
         browser.run("waitForText", "submitted the job")
-        browser.run("copy", "downloads the model", "sentinel job pull 1 support-chats")
+        browser.run("copy", "downloads the model", f"sentinel job pull 1 support-chats --network {join_line}")
         browser.run("clickLink", "Case ")
         browser.run(
             "waitForText", "false result for step 23 of job 1", "1.00 TEST", "EMA check flagged", "countersigned"
@@ -234,7 +245,7 @@ def test_all_views_follow_a_live_network(
         list_gpu(market, MARKUP, UNIT // 2, "W" * 32)
         browser.run("waitForText", MARKUP)
         browser.run("checkLayout", "market-hostile")
-        browser.run("copy", "Install the client", build_wheel().release.install_line(url))
+        assert browser.run("readCopy", "Install the client").endswith(f"&& {build_wheel().release.install_line(url)}")
         browser.run("copy", "Join as a worker", f"sentinel join {join_line}")
         browser.run("clickButton", "Verify")
         browser.run("copy", "Join as a verifier", f"sentinel join {join_line} --as verifier")
@@ -417,6 +428,8 @@ def test_a_tainted_job_names_its_false_update_and_the_last_checkpoint_before_it(
     browser.run("open", f"{market.coordinator.url}/#/job/1")
     browser.run("waitForText", "Tainted", "is finished but tainted", "is the one after step 12", "was frozen")
     browser.run("assertNoText", "a success")
+    line = market.net.network.join_line(market.coordinator.url)
+    browser.run("copy", "trusted checkpoint", f"sentinel job pull 1 test --network {line} --record 2")
     browser.run("checkLayout", "job-tainted", 1)
     browser.run("assertNoProblems")
 
@@ -519,7 +532,8 @@ def test_an_open_run_is_shown_from_its_funding_to_its_model(market: Market, brow
     browser.run("waitForText", "Still missing", brief_amount(market.chain.pools.get_pool(1).missing, is_needed=True))
     browser.run("waitForText", *list_backer_limits(market.chain.pools.get_pool(1)))
     browser.run("checkLayout", "run-funding")
-    browser.run("copy", "Copy Pledge", f"sentinel job pledge 1 AMOUNT --network {line}")
+    smallest, _ = brief_amount(market.chain.pools.get_pool(1).min_pledge, is_needed=True).split()
+    browser.run("copy", "Copy Pledge", f"sentinel job pledge 1 {smallest} --network {line}")
     browser.run("copy", "Join as a worker", f"sentinel join {line}")
     browser.run("copy", "Get a refund", f"sentinel job refund 1 --network {line}")
 

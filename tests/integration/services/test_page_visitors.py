@@ -1,0 +1,204 @@
+"""Each party visits the page of `sentinel network up --share` in Chromium. The records are scripted.
+
+All tests share one network and one browser. The screenshots stay in the browser's folder.
+"""
+
+import os
+import secrets
+import shlex
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from sentinel_market.cli.main import cli
+from sentinel_market.network.connect import connect_coordinator
+from sentinel_market.network.manifest import load_network
+from sentinel_market.network.transport.client import CoordinatorClient
+from sentinel_market.protocol.market import NO_CHECKPOINT
+from sentinel_market.protocol.messages import EmaHistory, Message, WorkerCheck, sign_message
+from sentinel_market.protocol.settlement import Outcome
+from sentinel_market.protocol.signing import SigningKey
+from sentinel_market.protocol.status import Status
+from sentinel_market.utils.amounts import show_amount
+from sentinel_market.utils.text import short_address
+from testbed.impersonation import ImpersonatingTransactor
+from testbed.jobs_on_chain import settle, slash
+from testbed.localnet import UNIT, Party, TestNetwork, new_key
+from testbed.small_job import PRICE, make_listing, make_spec
+from tests.integration.coordinator.support import Parties, PostedJob
+from tests.integration.services.test_browser import Browser, run_browser
+from tests.support.open_runs import open_pool, pledge
+from tests.support.shared_network import COORDINATOR_ONLY, SharedNetwork, run_shared_network
+
+pytestmark = [pytest.mark.browser, pytest.mark.timeout(900)]
+
+ENDED_POOL, FULL_POOL, FUNDING_POOL = 1, 2, 3
+
+
+@dataclass(frozen=True, kw_only=True)
+class Past:
+    """A network with three jobs and three pools.
+
+    Job 1 has ended after 8 of 20 steps. Its first worker has one strike, and half of its pay is burnt. Its second
+    worker is slashed. Job 2 is damaged. Job 3 has spent the whole budget of `ENDED_POOL`.
+
+    Attributes:
+        parties: The outsider is the organizer of all pools.
+        backer_secret: The key of `backer`, which has filled `ENDED_POOL` and `FULL_POOL`.
+    """
+
+    shared: SharedNetwork
+    parties: Parties
+    job: PostedJob
+    case_id: str
+    backer: Party
+    backer_secret: str
+
+
+def connect(party: Party) -> closing[CoordinatorClient]:
+    return closing(connect_coordinator(party.chain, party.cold_key))
+
+
+def post(party: Party, *messages: Message) -> None:
+    with connect(party) as client:
+        for message in messages:
+            client.post_message(message.job, sign_message(party.key, message).envelope)
+
+
+def post_job(parties: Parties, **shape: int) -> PostedJob:
+    """Post a job with fees that are no whole cents."""
+    job = parties.post_job(terms={"start_fee": UNIT // 500, "storage_fee": UNIT * 1005 // 1000}, **shape)
+    with connect(parties.submitter) as client:
+        client.put_job_file(job.id, job.spec.to_bytes())
+    return job
+
+
+def play_job_with_a_cheat(parties: Parties) -> tuple[PostedJob, str]:
+    """Return the job, and the id of its case."""
+    job, verifier, (honest, cheat, _) = post_job(parties, stages=2), parties.verifier, parties.workers
+    roster = [job.claim(honest, 0), job.claim(cheat, 1)]
+    job.close_round(roster=roster)
+    points = ((1, 900_000, 0, 1_000_000), (2, -900_000, 0, 1_000_000))
+    curve = EmaHistory(stage=0, tensor="activation", metric="input_cosine", is_logarithm=False, points=points)
+    check = WorkerCheck(worker=roster[0], strikes=1, curves=(curve,))
+    record = job.build_record(cursor=8, roster=roster, checkpoint=NO_CHECKPOINT)
+    post(verifier, job.round_message(record, flagged=(0,), checks=(check,)), job.validation(), job.validation(steps=8))
+    parties.net.advance_time(600)
+    verifier.chain.market.close_round(record)
+    settle(job.id, verifier, honest.account, steps=4)
+    settle(job.id, verifier, honest.account, Outcome.SPOILED)
+    settle(job.id, verifier, cheat.account, Outcome.FAILED)
+    with connect(verifier) as client:
+        report = job.report(roster[1], evidence=client.put_blob(job.id, b"evidence"))
+    post(verifier, report)
+    post(parties.judge, job.ruling(report.report, "upheld"))
+    case_id = slash(report.report, verifier, [parties.judge])
+    job.close_round(cursor=8, roster=roster, last=True)
+    parties.submitter.cold_chain.market.refund_job(job.id)
+    honest.chain.vault.withdraw(honest.account)
+    return job, case_id
+
+
+def play_damaged_job(parties: Parties) -> None:
+    job, worker = post_job(parties), parties.workers[2]
+    job.close_round(cursor=4, roster=[job.claim(worker, 0)], last=True)
+    settle(job.id, parties.verifier, worker.account, Outcome.DAMAGED, first_merged_round=2)
+
+
+def play_pools(parties: Parties, backer: Party) -> None:
+    organizer = parties.outsider
+    for _ in range(3):
+        open_pool(parties.net, organizer, parties.verifier)
+    for number in (ENDED_POOL, FULL_POOL):
+        pledge(backer, number, 10 * UNIT)
+    job = PostedJob(parties, organizer.cold_chain.pools.post_job(ENDED_POOL), make_spec())
+    job.accept()
+    job.close_round(cursor=20, roster=[job.claim(parties.workers[2], 0)], last=True)
+
+
+@pytest.fixture(scope="module")
+def past(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Past]:
+    options = (*COORDINATOR_ONLY, "--chain", "hardhat", "--countersignatures", "1", "--fee-bps", "0")
+    with run_shared_network(tmp_path_factory.mktemp("network"), *options) as shared:
+        network = replace(shared.network, rpc=load_network(shared.folder / "coordinator.json").rpc)
+        net = TestNetwork(shared.chain, network, new_key(), ImpersonatingTransactor)
+        parties = Parties(
+            net=net,
+            submitter=net.party(),
+            verifier=net.verifier(),
+            judge=net.verifier(),
+            workers=(net.party(UNIT), net.party(UNIT), net.party(5 * UNIT)),
+            outsider=net.party(),
+        )
+        secret = secrets.token_hex(32)
+        backer = net.party(cold_key=SigningKey(bytes.fromhex(secret)))
+        job, case_id = play_job_with_a_cheat(parties)
+        play_damaged_job(parties)
+        play_pools(parties, backer)
+        with connect(parties.workers[0]) as client:
+            client.put_listing(make_listing(parties.workers[0].account).model_copy(update={"name": "attic-rig"}))
+        yield Past(shared=shared, parties=parties, job=job, case_id=case_id, backer=backer, backer_secret=secret)
+
+
+@pytest.fixture(scope="module")
+def browser(past: Past, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
+    with run_browser(tmp_path_factory.mktemp("browser")) as running:
+        network = past.parties.net.network
+        running.run("installWallet", past.backer_secret, ["Test wallet"])
+        running.run("addNode", hex(network.chain_id), network.rpc[0])
+        running.run("open", past.shared.url)
+        yield running
+        running.run("assertNoProblems")
+
+
+def visit(browser: Browser, past: Past, path: str, *texts: str) -> None:
+    browser.run("open", f"{past.shared.url}/#/{path}")
+    browser.run("waitForText", *texts)
+
+
+def test_the_install_command_runs_where_pip_needs_a_virtual_environment(
+    browser: Browser, past: Past, tmp_path: Path
+) -> None:
+    visit(browser, past, "", "asks before it starts to work or stakes your own money", "This is a testnet")
+    (tmp_path / "python3.14").symlink_to(Path(sys.executable).resolve())
+    environment = {"HOME": str(tmp_path), "PATH": f"{tmp_path}:{os.defpath}"}
+    environment |= dict.fromkeys(("PIP_REQUIRE_VIRTUALENV", "PIP_NO_INDEX", "PIP_NO_DEPS", "PIP_DRY_RUN"), "1")
+    command = ["sh", "-c", browser.run("readCopy", "Install the client")]
+
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+
+    assert "Would install sentinel" in result.stdout, result.stderr
+
+
+def test_the_commands_name_the_network_and_have_no_placeholder(
+    browser: Browser, past: Past, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    line, verifier = past.shared.join_line, past.parties.verifier
+    visit(browser, past, "", "Get started")
+    browser.run("copy", "Join as a worker", f"sentinel join {line}")
+    browser.run("clickButton", "Train")
+    browser.run("waitForText", "save your conversations in train.jsonl")
+    tune = f"sentinel tune HuggingFaceTB/SmolLM2-135M-Instruct train.jsonl --network {line}"
+    browser.run("copy", "Submit a job", tune)
+    visit(browser, past, "job/3", "Any backer can pull", "--key backer")
+    browser.run("copy", "downloads the model", f"sentinel job pull 3 my-model --network {line}")
+
+    visit(browser, past, f"run/{FUNDING_POOL}", "unless you add --allow-high-prices")
+    with connect(verifier) as client:
+        client.put_listing(make_listing(verifier.account, "verifier").model_copy(update={"hourly_price": 10**6 * UNIT}))
+    browser.run("waitForText", "This run, at most")
+    browser.run("assertNoText", "--allow-high-prices")
+    monkeypatch.setenv("SENTINEL_HOME", str(tmp_path))
+    for name, outcome in (("Copy Pledge", "Pledged 0.022 TEST"), ("Get a refund", "0.022 TEST has returned")):
+        _, *arguments = shlex.split(browser.run("readCopy", name))
+        assert outcome in CliRunner().invoke(cli, arguments, input="y\n").output
+
+
+def test_a_damaged_job_says_so_and_from_where_training_goes_on(browser: Browser, past: Past) -> None:
+    visit(browser, past, "job/2", "Damaged", "Job 2 is no success", "no longer train", "sentinel job continue 2")
