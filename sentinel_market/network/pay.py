@@ -55,7 +55,8 @@ class JobPay:
 def read_hourly_pay(chain: ChainClient, job: Job, worker: LeaseId) -> int | None:
     """Return `measure_hourly_pay` of a lease at the block of `job`. Raises ChainUnavailableError."""
     lease = chain.market.get_lease(job.id, worker, block=job.block)
-    return measure_hourly_pay(lease, chain.market.get_newest_record_time(job))
+    steps = chain.market.get_position(job.id, lease.worker, block=job.block).steps
+    return measure_hourly_pay(lease, chain.market.get_newest_record_time(job), steps)
 
 
 def read_pay(chain: ChainClient, job: Job, account: str) -> JobPay:

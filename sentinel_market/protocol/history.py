@@ -10,6 +10,7 @@ from pydantic import ConfigDict, Field
 
 from sentinel_market.protocol.market import Address, Job, LeaseId, Uint32, Work
 from sentinel_market.protocol.messages import PrintableText
+from sentinel_market.protocol.settlement import StepTotals
 from sentinel_market.utils.blobs import JsonModel
 
 MAX_DROPS: Final = 10
@@ -100,6 +101,11 @@ class AccountHistory:
     earned: int = 0
     burnt_deposits: int = 0
     slashed: int = 0
+
+    @property
+    def steps(self) -> StepTotals:
+        """Its steps as a worker, by the state of their pay."""
+        return StepTotals(**{state: steps for state, (_, steps) in self.pay.items()})
 
 
 @dataclass(frozen=True, kw_only=True)

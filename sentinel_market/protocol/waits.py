@@ -173,7 +173,7 @@ def describe_wait(
     if verifier is None or not has_workers:
         return _describe_vacancy(job, statuses, min_replicas)
     if verifier.status.state != "working":
-        return _describe_unready(verifier)
+        return _describe_unready(job, verifier)
     awaited = list(verifier.status.awaited)
     # Rounds do not wait for newcomers. So if the paid workers are enough to train, name only paid workers.
     paid = {worker for worker, lease in job.holders.items() if lease.earned}
@@ -346,11 +346,15 @@ def _describe_skips(job: Job, statuses: Sequence[SeenStatus]) -> Iterator[str]:
         yield sentence.replace("this worker", "that worker").replace("this machine", "that machine")
 
 
-def _describe_unready(verifier: SeenStatus) -> str:
+def _describe_unready(job: Job, verifier: SeenStatus) -> str:
     name = short_address(verifier.status.account)
     if verifier.status.state == "queued":
         return f"Queued at verifier {name}: {_reason(verifier)}. Training starts when it has room."
-    return f"Waiting for verifier {name} to load the model and the data. Then training starts."
+    awaited = f"verifier {name} to load the model and the data"
+    newcomers = [lease for lease in job.holders.values() if not lease.earned]
+    if newcomers and job.recorded_steps:
+        awaited = f"{format_count(len(newcomers), 'worker')} to catch up, and for {awaited}"
+    return f"Waiting for {awaited}. Then training starts."
 
 
 def _describe_awaited(

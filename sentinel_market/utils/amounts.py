@@ -7,6 +7,7 @@ In the code, an amount is an integer of *base units*, the smallest unit of the E
 import re
 from dataclasses import dataclass
 from decimal import Decimal
+from fractions import Fraction
 from typing import Final
 
 
@@ -78,13 +79,23 @@ def brief_amount(amount: int, *, is_needed: bool = False) -> str:
     return exact_amount(amount // step * step)
 
 
-def show_amount(amount: int, *, unit: bool = True) -> str:
+def show_amount(amount: int, *, unit: bool = True, min_places: int = 2) -> str:
     """Format an amount for display: `12.50 TEST`, or `12.50` under a heading that names the currency.
 
     It is rounded to two decimals. Below 0.1 it has two significant digits, so that small amounts can be compared.
     """
     number = Decimal(format_amount(amount))
     # `adjusted()` is the exponent of the first significant digit: -3 for 0.0012, which then gets 4 places.
-    places = max(2, 1 - number.adjusted())
+    places = max(min_places, 1 - number.adjusted())
     text = f"{number:.{places}f}"
     return f"{text} {_in_use.symbol}" if unit else text
+
+
+def show_sum(*parts: int) -> list[str]:
+    """Format a sum and then its parts like `show_amount`, with more decimals if they would not add up otherwise."""
+    min_places = 2
+    while True:  # It ends at the currency's decimals at the latest, where nothing is rounded.
+        texts = [show_amount(amount, unit=False, min_places=min_places) for amount in (sum(parts), *parts)]
+        if Fraction(texts[0]) == sum(map(Fraction, texts[1:])):
+            return [f"{text} {_in_use.symbol}" for text in texts]
+        min_places += 1

@@ -22,6 +22,7 @@ _SENTENCES: Final[dict[str, str]] = {
     "pay_damaged": "The verifier found that true steps no longer train the model",
     "pay_returned": "The network's owner returned {amount} of worker {account} to the submitter",
     "pay_granted": "The network's owner released {amount} to worker {account}",
+    "returned": "The slash of worker {account} returned {amount} of its pay to the submitter",
     "left": "Worker {account} left slot {slot}",
     "dropped": "Worker {account} was dropped from slot {slot}",
     "slashed": "Worker {account} was slashed by {amount}, and banned",

@@ -110,9 +110,7 @@ class History:
 
     def list_events(self, job_id: str, *, limit: int = 50) -> list[Event]:
         """Return a job's newest events, without the individual payments."""
-        query = select(INDEX_EVENTS).where(
-            INDEX_EVENTS.c.job == job_id, INDEX_EVENTS.c.kind.in_(get_args(JobEventKind))
-        )
+        query = select(INDEX_EVENTS).where(INDEX_EVENTS.c.job == job_id, _is_logged())
         return [decode_event(row) for row in self._fetch(query.order_by(INDEX_EVENTS.c.id.desc()).limit(limit))]
 
     def list_rewards(self, case_id: str) -> list[Event]:
@@ -173,8 +171,7 @@ class History:
 
     def list_account_events(self, account: str, job_ids: Sequence[str], *, limit: int) -> list[Event]:
         """Return the newest events about an account in some jobs, with its rewards but without other payments."""
-        kinds = (*get_args(JobEventKind), "reporter", "countersigner")
-        query = select(INDEX_EVENTS).where(INDEX_EVENTS.c.job.in_(job_ids), INDEX_EVENTS.c.kind.in_(kinds))
+        query = select(INDEX_EVENTS).where(INDEX_EVENTS.c.job.in_(job_ids), _is_logged("reporter", "countersigner"))
         rows = self._fetch(query.filter_by(account=account).order_by(INDEX_EVENTS.c.id.desc()).limit(limit))
         return [decode_event(row) for row in rows]
 
@@ -284,6 +281,16 @@ class History:
         if head is None:
             return []
         return [replace(_JOB.validate_json(row.state), block=head.block, time=head.time) for row in rows]
+
+
+def _is_logged(*more_kinds: str) -> ColumnElement[bool]:
+    """Select the events of a job's log. Returned pay is one, unless the owner's decision tells of it already."""
+    event = INDEX_EVENTS.c
+    decision = INDEX_EVENTS.alias()
+    is_decided = select(decision).filter_by(job=event.job, kind="pay_returned", transaction=event.transaction).exists()
+    return event.kind.in_((*get_args(JobEventKind), "returned", *more_kinds)) & (
+        (event.kind != "returned") | ~is_decided
+    )
 
 
 def _sum_pay(totals: Sequence[Row[Any]]) -> dict[str, int]:

@@ -8,6 +8,7 @@ import math
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Final
 
 from fastapi import HTTPException
@@ -119,7 +120,6 @@ class ViewReader(ABC):
         parties += [event.account for event in events if event.account is not None]
         accounts = self._history.list_workers(job.id)
         parties += reversed(accounts.values())
-        accused = {accusation.worker for accusation in accusations}
         progress = FeedProgress(
             record=record,
             wait=self._explain_wait(job, spec),
@@ -134,7 +134,7 @@ class ViewReader(ABC):
             audits=self._audits.jobs.get(job.number),
             events=events,
             accounts=accounts,
-            totals={account: self._history.get_account(account, job_id=job.id) for account in accused},
+            read_totals=partial(self._history.get_account, job_id=job.id),
             names=self._find_names(parties),
         )
         return build_job_view(

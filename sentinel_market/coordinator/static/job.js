@@ -67,7 +67,7 @@ export function renderJob([job, commands], choices) {
         curveFigure(job),
         throughputFigure(job),
         timeFigure(job),
-        [job.is_refunded ? "Refunded" : "In escrow", job.money_left, `${summary.spent} spent of ${summary.budget}`],
+        moneyFigure(job),
       ),
       element(
         "div",
@@ -99,6 +99,12 @@ export function curveFigure(job) {
 function throughputFigure({ tokens_per_second: rate }) {
   if (rate === null) return ["Throughput", "–", "Not measured yet"];
   return ["Throughput", `${formatCompact(rate)} tokens/s`, "Over the last rounds"];
+}
+
+function moneyFigure({ summary, is_refunded: isRefunded, money_left: moneyLeft }) {
+  const earlierRefunds = !isRefunded && summary.refunded ? ` and ${summary.refunded} refunded` : "";
+  const detail = `${summary.spent} spent${earlierRefunds} of ${summary.budget}`;
+  return [isRefunded ? "Refunded" : "In escrow", moneyLeft, detail];
 }
 
 export function timeFigure(job) {

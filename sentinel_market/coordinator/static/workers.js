@@ -18,6 +18,8 @@ import { emaChart, metricName, tensorName } from "./ema.js";
 const SHOWN_STORIES = 3;
 const SHOWN_FORMER_WORKERS = 2;
 
+const STRIKES_HELP = "Honest workers get a strike now and then. Only a failed replay proves a lie.";
+
 const OUTCOMES = {
   merged: "Merged",
   audited: "Merged and audited",
@@ -103,6 +105,7 @@ export function pipelineCard(job) {
   const hint = [
     `${plural(numStages, "stage")} × ${plural(grid.length, "replica")}. Choose a worker to see its metrics.`,
     rounds.length > 0 && `The bars are a slot's steps in the last ${plural(rounds.length, "round")}.`,
+    Object.keys(job.strikes).some((id) => !suspects.some((suspect) => suspect.id === id)) && STRIKES_HELP,
     job.skip_reasons,
   ];
   const keys = Object.entries(OUTCOMES)
@@ -136,7 +139,7 @@ export function workerCard(job) {
   const facts = [
     `Stage ${slot % job.grid[0].length}, slot ${slot}.`,
     job.strikes[id] && `It had ${plural(job.strikes[id], "strike")} after its newest round.`,
-    hourlyPay && `The records have paid it ${hourlyPay} an hour.`,
+    hourlyPay && `Its held and released pay comes to ${hourlyPay} an hour.`,
     isInGrid && describeWork(job, slot),
   ];
   const suspect = job.suspects.find((candidate) => candidate.id === id);

@@ -8,6 +8,7 @@ from typing import Final
 
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Lease
+from sentinel_market.protocol.settlement import StepTotals
 from sentinel_market.utils.amounts import parse_amount
 
 STEP_TIMEOUT_FACTOR: Final = 10
@@ -48,15 +49,19 @@ def planned_hourly_pay(spec: JobSpec, price: int) -> int:
     return hourly_price(price * spec.usual_update_steps, spec.rounds.seconds + spec.rounds.wait_seconds)
 
 
-def measure_hourly_pay(lease: Lease, recorded_at: int) -> int | None:
-    """Return a lease's recorded pay for an hour in its slot, with every wait, or None before its first recorded step.
+def measure_hourly_pay(lease: Lease, recorded_at: int, steps: StepTotals) -> int | None:
+    """Return a lease's held and released pay for an hour in its slot, with every wait, or None before any record.
 
     Args:
         recorded_at: The block time of the job's newest record. Later work is not paid yet, so its time does not count.
+        steps: The steps of the lease's account. The chain counts lost pay by account, so each lease bears its share.
     """
     if not lease.earned:
         return None
-    return hourly_price(lease.earned, max(1, min(recorded_at, lease.ends_at) - lease.claimed_at))
+    kept = steps.held + steps.released
+    lost = steps.frozen + steps.burnt + steps.returned
+    pay = lease.earned * kept // (kept + lost) if lost else lease.earned
+    return hourly_price(pay, max(1, min(recorded_at, lease.ends_at) - lease.claimed_at))
 
 
 def lowest_hourly_price(asked: int, *, is_default: bool) -> int:

@@ -99,6 +99,16 @@ const actions = {
     assert.equal(await page.locator("a.worker", { hasText: text }).count(), expected, text);
   },
 
+  /** Return the steps at which the loss chart has marks of a kind. */
+  readMarks(label) {
+    const series = page.getByRole("img", { name: "loss by step" }).evaluate((chart) => chart.settings.series);
+    return series.then((all) => all.find((line) => line.label === label).points.map(([step]) => step));
+  },
+
+  readStyle(selector, property) {
+    return page.locator(selector).evaluate((node, name) => getComputedStyle(node)[name], property);
+  },
+
   /** Check that the first screen of a desktop shows a text. */
   async assertOnFirstScreen(text) {
     await page.setViewportSize(SCREENS.desktop);

@@ -202,3 +202,30 @@ def test_the_commands_name_the_network_and_have_no_placeholder(
 
 def test_a_damaged_job_says_so_and_from_where_training_goes_on(browser: Browser, past: Past) -> None:
     visit(browser, past, "job/2", "Damaged", "Job 2 is no success", "no longer train", "sentinel job continue 2")
+
+
+def test_the_figures_of_a_job_are_true(browser: Browser, past: Past) -> None:
+    # Rounded to cents, these amounts would be 1.04, 0.56 and 1.61.
+    visit(browser, past, "job/1/worker/0-1", "Refunded\n1.043 TEST\n0.564 TEST spent of 1.607 TEST")
+    browser.run("waitForText", "returned 0.080 TEST of its pay to the submitter", "was refunded to the submitter")
+    assert browser.run("readMarks", "Flag") == [3]
+
+    job = past.job.read()
+    seconds = job.ends_at - job.slots[0].newest.claimed_at
+    browser.run("waitForText", f"{show_amount(4 * PRICE * 3600 // seconds)} an hour")  # 4 more steps are burnt.
+
+    browser.run("waitForText", "1 strike", "Honest workers get a strike now and then")
+    assert browser.run("readStyle", "a.worker:has(.strikes)", "backgroundColor") == "rgba(0, 0, 0, 0)"
+    browser.run("checkLayout", "job", 2)
+
+
+def test_a_job_says_that_it_waits_for_a_worker_that_catches_up(browser: Browser, past: Past) -> None:
+    parties = past.parties
+    job, verifier = post_job(parties), parties.verifier
+    lease = job.claim(parties.workers[2], 0)
+    job.close_round(cursor=4, roster=[lease], dropped=[lease])
+    job.claim(parties.workers[2], 0)
+    with connect(verifier) as client:
+        client.put_status(job.id, Status(role="verifier", account=verifier.account, state="preparing"))
+
+    visit(browser, past, f"job/{job.read().number}", "Waiting for 1 worker to catch up", "Catching up")

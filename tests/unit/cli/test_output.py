@@ -7,7 +7,7 @@ import pytest
 
 from sentinel_market.cli.output import format_fields, format_paragraph, format_table, to_json
 from sentinel_market.cli.status import _describe_work
-from sentinel_market.utils.amounts import TEST_CURRENCY, brief_amount, parse_amount, show_amount, use_currency
+from sentinel_market.utils.amounts import TEST_CURRENCY, brief_amount, parse_amount, show_amount, show_sum, use_currency
 
 HEADER = ("NAME", "WHAT", "TRANSACTION")
 WIDE_ROWS = [("0x" + "a" * 40, "many words " * 30, "b"), ("alice", "0x" + "a" * 40, "0x" + "b" * 64)]
@@ -27,6 +27,15 @@ WIDE_ROWS = [("0x" + "a" * 40, "many words " * 30, "b"), ("alice", "0x" + "a" * 
 def test_amounts(exact: str, shown: str) -> None:
     use_currency(TEST_CURRENCY)
     assert show_amount(parse_amount(exact)) == f"{shown} TEST"
+
+
+@pytest.mark.parametrize(
+    ("parts", "shown"),
+    [("1.5 0.501", "2.00 1.50 0.50"), ("0.564 1.043", "1.607 0.564 1.043"), ("0.0123 1.9877", "2.000 0.012 1.988")],
+)
+def test_the_shown_parts_add_up_to_the_shown_sum(parts: str, shown: str) -> None:
+    use_currency(TEST_CURRENCY)
+    assert show_sum(*map(parse_amount, parts.split())) == [f"{text} TEST" for text in shown.split()]
 
 
 @pytest.mark.parametrize(

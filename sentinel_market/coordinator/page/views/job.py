@@ -4,7 +4,7 @@ Amounts are text with the currency's symbol, and times are seconds of the chain'
 """
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from sentinel_market.coordinator.page.views.case import Accusation
@@ -35,7 +35,7 @@ from sentinel_market.protocol.pool import Pool
 from sentinel_market.protocol.status import Status
 from sentinel_market.protocol.verdict import Replays, TrustedCheckpoint, Verdict
 from sentinel_market.protocol.waits import Wait, warn_of_deadline
-from sentinel_market.utils.amounts import show_amount
+from sentinel_market.utils.amounts import show_amount, show_sum
 from sentinel_market.utils.text import format_count
 from sentinel_market.verification.ledger import AuditTally
 from sentinel_market.verification.report import JobReport
@@ -48,6 +48,8 @@ class JobSummary:
     `state` is "unaccepted", "waiting", "training", "stalled", "closing" or "settling". In the end it is "finished"
     for a success, "tainted" after a failed replay, "ended" before the last step, "untrained", "damaged", or "failed"
     if too little pay was released.
+
+    `spent`, `refunded` and `in_escrow` add up to `budget`. `refunded` is None before the first refund.
     """
 
     number: int
@@ -58,6 +60,8 @@ class JobSummary:
     recorded_steps: int
     budget: str
     spent: str
+    refunded: str | None
+    in_escrow: str
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -207,7 +211,7 @@ class FeedProgress:
         rounds: The newest rounds, oldest first.
         events: The newest events, newest first.
         accounts: The account of each lease.
-        totals: The totals in this job of each accused account.
+        read_totals: Returns an account's totals in this job.
     """
 
     record: RoundRecord | None
@@ -223,7 +227,7 @@ class FeedProgress:
     messages: Sequence[RoundMessage]
     events: Sequence[Event]
     accounts: dict[LeaseId, str]
-    totals: dict[str, AccountHistory]
+    read_totals: Callable[[str], AccountHistory]
     names: dict[str, str]
 
 
@@ -239,6 +243,8 @@ def explain_end(job: Job, statuses: Sequence[Status]) -> str:
 
 def summarize_job(job: Job, spec: JobSpec | None, wait: Wait, *, verdict: Verdict, fee_bps: int) -> JobSummary:
     """Return the row of a job in a list."""
+    cost = job.spent(fee_bps)
+    budget, spent, refunded, in_escrow = show_sum(cost, job.refund, job.budget - cost - job.refund)
     return JobSummary(
         number=job.number,
         name="" if spec is None else spec.name,
@@ -246,8 +252,10 @@ def summarize_job(job: Job, spec: JobSpec | None, wait: Wait, *, verdict: Verdic
         state=_get_state(job, wait, verdict),
         steps=job.terms.steps,
         recorded_steps=job.recorded_steps,
-        budget=show_amount(job.budget),
-        spent=show_amount(job.spent(fee_bps)),
+        budget=budget,
+        spent=spent,
+        refunded=refunded if job.refund or job.refunded else None,
+        in_escrow=in_escrow,
     )
 
 
@@ -278,15 +286,16 @@ def build_job_view(
         expected_end = newest.time + round(tokens_left / tokens_per_second)
         if expected_end > job.time:
             seconds_left = expected_end - job.time
-    in_escrow = job.budget - job.spent(fee_bps) - job.refund
+    totals = {accusation.worker: progress.read_totals(accusation.worker) for accusation in progress.accusations}
     suspects = find_suspects(
-        job.terms, spec, explained, accusations=progress.accusations, accounts=progress.accounts, totals=progress.totals
+        job.terms, spec, explained, accusations=progress.accusations, accounts=progress.accounts, totals=totals
     )
     worker = worker or next(iter(suspects), None)
     inspected = None
     if worker is not None and worker in progress.accounts:
         account = progress.accounts[worker]
-        inspected = build_worker_view(job, explained, progress.accusations, worker=worker, account=account)
+        steps = progress.read_totals(account).steps
+        inspected = build_worker_view(job, explained, progress.accusations, worker=worker, account=account, steps=steps)
     return JobDetailView(
         summary=summary,
         submitter=job.submitter,
@@ -312,7 +321,7 @@ def build_job_view(
         seconds_to_deadline=max(0, job.closes_at - job.time),
         seconds_left=seconds_left,
         deadline_warning=warn_of_deadline(job, seconds_left),
-        money_left=show_amount(job.refund if job.refunded else in_escrow),
+        money_left=(job.refunded and summary.refunded) or summary.in_escrow,
         is_refunded=job.refunded,
         settings=[] if spec is None else list_training_settings(spec),
         terms=list_terms(job.terms),
@@ -329,7 +338,7 @@ def build_job_view(
         tally=progress.audits.tally if progress.audits else None,
         replayed_steps=progress.audits.replayed_steps if progress.audits else None,
         rounds=[] if spec is None else list_rounds(spec, explained, progress.accusations, progress.audits),
-        marks=list_marks(spec, explained, progress.accusations),
+        marks=list_marks(job.terms, spec, explained, progress.accusations),
         events=describe_events(progress.events, explained, chain_id),
         pull_command=f"sentinel job pull {job.number} {summary.name.replace(' ', '-') or 'my-model'}",
         names=progress.names,

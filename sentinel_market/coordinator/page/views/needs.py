@@ -1,5 +1,6 @@
 """What a volunteer needs for an open run, and what a job pays."""
 
+from dataclasses import replace
 from statistics import median_low
 from typing import Final
 
@@ -20,8 +21,11 @@ NEEDS_NOTE: Final = (
 
 def describe_hourly_pay(spec: JobSpec, price: int, *, job: Job | None, recorded_at: int) -> str:
     """Return the median of the hourly pay that a job's slots have got, or the planned pay before any is measured."""
-    leases = [slot.newest for slot in job.slots if slot.newest is not None] if job else []
-    rates = [measure_hourly_pay(lease, recorded_at) for lease in leases]
+    rates = []
+    if job is not None:
+        # An honest newcomer can expect its share of the burnt pay, but none of what cheats have lost.
+        steps = replace(job.payroll.steps, frozen=0, returned=0)
+        rates = [measure_hourly_pay(slot.newest, recorded_at, steps) for slot in job.slots if slot.newest is not None]
     measured = [rate for rate in rates if rate is not None]
     if measured:
         return f"{show_amount(median_low(measured))} measured"

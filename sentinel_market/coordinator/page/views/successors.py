@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from sentinel_market.coordinator.page.views.job import JobSummary
 from sentinel_market.protocol.pool import Pool
-from sentinel_market.utils.amounts import show_amount
+from sentinel_market.utils.amounts import show_sum
 
 Curve = list[tuple[int, float]]
 
@@ -70,9 +70,10 @@ def list_books(pool: Pool, fee_bps: int) -> list[tuple[str, str]]:
     spent = sum(job.spent(fee_bps) for job in pool.jobs)
     undecided = sum(job.undecided_pay for job in pool.jobs)
     unspent = pool.pledged - spent - undecided
+    _, spent_text, undecided_text, unspent_text = show_sum(spent, undecided, unspent)
     return [
-        ("Spent on pay and fees", show_amount(spent)),
-        ("Held or frozen pay", show_amount(undecided)),
+        ("Spent on pay and fees", spent_text),
+        ("Held or frozen pay", undecided_text),
         # A successor can also spend tokens that somebody has sent to the pool without a pledge.
-        ("Unspent" if unspent >= 0 else "Covered by donations", show_amount(abs(unspent))),
+        ("Unspent" if unspent >= 0 else "Covered by donations", unspent_text.removeprefix("-")),
     ]

@@ -3,7 +3,7 @@
 A worker is a lease here. Its `id` has the numbers of its slot and of its lease, such as `3-1`.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal
 
@@ -11,10 +11,11 @@ from sentinel_market.coordinator.page.views.case import Accusation, EmaPoint, Em
 from sentinel_market.coordinator.page.views.rounds import ExplainedRound
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.costs.rates import measure_hourly_pay
-from sentinel_market.protocol.history import AccountHistory
+from sentinel_market.protocol.history import AccountHistory, Round
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, LeaseId, Terms
-from sentinel_market.protocol.messages import WorkerCheck, collect_drops
+from sentinel_market.protocol.messages import RoundMessage, collect_drops
+from sentinel_market.protocol.settlement import StepTotals
 from sentinel_market.utils.amounts import show_amount
 
 _MAX_SUSPECTS: Final = 50
@@ -138,9 +139,19 @@ def _describe_losses(totals: AccountHistory) -> str:
 
 
 def build_worker_view(
-    job: Job, rounds: Sequence[ExplainedRound], accusations: Sequence[Accusation], *, worker: LeaseId, account: str
+    job: Job,
+    rounds: Sequence[ExplainedRound],
+    accusations: Sequence[Accusation],
+    *,
+    worker: LeaseId,
+    account: str,
+    steps: StepTotals,
 ) -> WorkerView:
-    """Join a worker's curves of the rounds, and those of its findings, into one curve for each tensor and metric."""
+    """Join a worker's curves of the rounds, and those of its findings, into one curve for each tensor and metric.
+
+    Args:
+        steps: The steps of the worker's account in this job.
+    """
     terms = job.terms
     parts = []
     for explained in rounds:
@@ -158,7 +169,7 @@ def build_worker_view(
     curves = [_join_curves([part for part in parts if part.key == key]) for key in keys]
     curves = sorted((curve for curve in curves if curve.points), key=lambda curve: not curve.flagged)
     lease = next((slot.newest for slot in job.slots if slot.newest and slot.newest.id == worker), None)
-    hourly_pay = measure_hourly_pay(lease, rounds[-1].after.time) if lease and rounds else None
+    hourly_pay = measure_hourly_pay(lease, rounds[-1].after.time, steps) if lease and rounds else None
     return WorkerView(
         id=format_worker_id(worker),
         slot=worker.slot,
@@ -178,20 +189,31 @@ def _join_curves(parts: Sequence[EmaView]) -> EmaView:
     return replace(parts[-1], points=points, flagged=[point for point in points if point in flagged])
 
 
-def list_marks(spec: JobSpec | None, rounds: Sequence[ExplainedRound], accusations: Sequence[Accusation]) -> LossMarks:
-    """Return the marks on the loss curve. A flag and a drop are at the last step of their round."""
-    flags, drops = set(), set()
+def list_marks(
+    terms: Terms, spec: JobSpec | None, rounds: Sequence[ExplainedRound], accusations: Sequence[Accusation]
+) -> LossMarks:
+    """Return the marks on the loss curve. A drop is at the last step of its round, whose record makes it."""
+    flags: set[int] = set()
+    drops = set()
     for explained in rounds:
         message = explained.message
         if message is None:
             continue
-        if message.flagged or any(_has_flag(check) for check in message.checks):
-            flags.add(explained.after.steps)
+        for replica, cursor in _find_flags(explained.before, message, terms.stages):
+            flags.add(cursor * terms.replicas + replica + 1)  # As in `number_step`, which needs the job file.
         if message.record.dropped:
             drops.add(explained.after.steps)
     slashes = {accusation.find_step(spec) for accusation in accusations if accusation.status == "slashed"}
     return LossMarks(flags=sorted(flags), drops=sorted(drops), slashes=sorted(filter(None, slashes)))
 
 
-def _has_flag(check: WorkerCheck) -> bool:
-    return any(is_outlier(*point[1:]) for curve in check.curves for point in curve.points)
+def _find_flags(before: Round, message: RoundMessage, stages: int) -> Iterator[tuple[int, int]]:
+    """Yield the replica and the cursor of each outlier. A flagged update without one is at its first step."""
+    unplaced = set(message.flagged)
+    for check in message.checks:
+        cursors = [point[0] for curve in check.curves for point in curve.points if is_outlier(*point[1:])]
+        if cursors and check.worker in before.roster:
+            replica = before.roster.index(check.worker) // stages
+            unplaced.discard(replica)
+            yield from ((replica, cursor) for cursor in cursors)
+    yield from ((replica, cursor) for replica, cursor in enumerate(before.cursors) if replica in unplaced)
