@@ -110,13 +110,13 @@ class AccountHistory:
 
 @dataclass(frozen=True, kw_only=True)
 class AccountJob:
-    """An account's part in a job. `steps` have been released to it as a worker, and `held` is its held pay."""
+    """An account's part in a job. `steps` have been released to it as a worker, and `unreleased` is its other pay."""
 
     job: Job
     roles: tuple[str, ...]
     steps: int
     earned: int
-    held: int
+    unreleased: dict[str, int]
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -47,6 +47,12 @@ class Case:
         return "refused" if "refused" in outcomes else "undecided"
 
     @property
+    def judges(self) -> list[str]:
+        """The accounts that have ruled on the report, or have signed its slash."""
+        signers = self.slash.countersigners if self.slash else ()
+        return list(dict.fromkeys([*(ruling.verifier for ruling in self.rulings), *self.blind_judges, *signers]))
+
+    @property
     def countersignatures(self) -> dict[str, bytes]:
         """The signatures that came with a proof of the replay, by account, in the order of the feed."""
         upheld = [ruling for ruling in self.rulings if ruling.outcome == "upheld"]

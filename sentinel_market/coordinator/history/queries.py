@@ -57,6 +57,11 @@ class JobCase:
     case: Case
     worker: str
 
+    @property
+    def parties(self) -> list[str]:
+        """The accounts of the accused worker, the reporter and the judges."""
+        return [self.worker, self.case.report.reporter, *self.case.judges]
+
 
 class History:
     """Blocking, thread-safe queries on the index. Lists are ordered newest first.
@@ -170,10 +175,15 @@ class History:
         return AccountHistory(pay=pay, earned=_sum_pay(rows)["earned"], burnt_deposits=burnt_deposits, slashed=slashed)
 
     def list_account_events(self, account: str, job_ids: Sequence[str], *, limit: int) -> list[Event]:
-        """Return the newest events about an account in some jobs, with its rewards but without other payments."""
+        """Return the newest events about an account in some jobs, with its rewards and refunds but no other pay."""
         query = select(INDEX_EVENTS).where(INDEX_EVENTS.c.job.in_(job_ids), _is_logged("reporter", "countersigner"))
-        rows = self._fetch(query.filter_by(account=account).order_by(INDEX_EVENTS.c.id.desc()).limit(limit))
+        is_own = (INDEX_EVENTS.c.account == account) | _is_refund_to(account)
+        rows = self._fetch(query.where(is_own).order_by(INDEX_EVENTS.c.id.desc()).limit(limit))
         return [decode_event(row) for row in rows]
+
+    def sum_refunds(self, account: str) -> int:
+        """Return the refunds of all jobs that an account has submitted."""
+        return sum(map(int, self._engine.fetch_column(select(INDEX_EVENTS.c.amount).where(_is_refund_to(account)))))
 
     def list_account_jobs(self, account: str, *, limit: int = 20) -> list[AccountJob]:
         """Return an account's roles, steps and earnings in its newest jobs."""
@@ -185,8 +195,8 @@ class History:
             rows = [row for row in totals if row.job == job.id]
             kinds = {row.kind for row in rows}
             roles = tuple(dict.fromkeys(role for kind, role in _ROLES.items() if kind in kinds))
-            held = sum(int(row.amount) for row in rows if row.kind == "held")
-            account_jobs.append(AccountJob(job=job, roles=roles, held=held, **_sum_pay(rows)))
+            unreleased = {row.kind: int(row.amount) for row in rows if row.kind in get_args(UnreleasedPay)}
+            account_jobs.append(AccountJob(job=job, roles=roles, unreleased=unreleased, **_sum_pay(rows)))
         return account_jobs
 
     def list_drops(self, account: str) -> list[Drop]:
@@ -258,17 +268,21 @@ class History:
         return next((entry for entry in self._iterate_cases(job_ids[:1]) if entry.case.id == case_id), None)
 
     def list_account_cases(self, account: str, *, limit: int = 50) -> list[JobCase]:
-        """Return the cases that an account has reported, or in which it is accused."""
+        """Return the cases that an account has reported or judged, or in which it is accused."""
         reports = self._database.progress.list_reports()
         totals = select(INDEX_TOTALS.c.job).filter_by(account=account, day=ALL_DAYS)
         reported_jobs = {report.job for report in reports}
         may_be_accused = INDEX_TOTALS.c.job.in_(reported_jobs) & (INDEX_TOTALS.c.kind == "claimed")
-        has_part_in_slash = INDEX_TOTALS.c.kind.in_(("slashed", "reporter"))
+        has_part_in_slash = INDEX_TOTALS.c.kind.in_(("slashed", "reporter", "countersigner"))
         is_involved = INDEX_JOBS.c.job.in_(totals.where(may_be_accused | has_part_in_slash))
-        has_reported = INDEX_JOBS.c.job.in_({report.job for report in reports if report.reporter == account})
-        query = select(INDEX_JOBS.c.job).where(is_involved | has_reported).order_by(INDEX_JOBS.c.number.desc())
+        signed_jobs = {report.job for report in reports if report.reporter == account}
+        for job_id in reported_jobs:
+            if any(ruling.verifier == account for ruling in self._database.progress.list_rulings(job_id)):
+                signed_jobs.add(job_id)
+        has_signed = INDEX_JOBS.c.job.in_(signed_jobs)
+        query = select(INDEX_JOBS.c.job).where(is_involved | has_signed).order_by(INDEX_JOBS.c.number.desc())
         cases = self._iterate_cases(self._engine.fetch_column(query.limit(limit)))
-        return [entry for entry in cases if account in (entry.worker, entry.case.report.reporter)][:limit]
+        return [entry for entry in cases if account in entry.parties][:limit]
 
     def _iterate_cases(self, job_ids: Sequence[str]) -> Iterator[JobCase]:
         for job_id in job_ids:
@@ -291,6 +305,12 @@ def _is_logged(*more_kinds: str) -> ColumnElement[bool]:
     return event.kind.in_((*get_args(JobEventKind), "returned", *more_kinds)) & (
         (event.kind != "returned") | ~is_decided
     )
+
+
+def _is_refund_to(account: str) -> ColumnElement[bool]:
+    """Select the refunds of an account's jobs. Their events name no account."""
+    submitted = select(INDEX_TOTALS.c.job).filter_by(account=account, day=ALL_DAYS, kind="posted")
+    return INDEX_EVENTS.c.job.in_(submitted) & (INDEX_EVENTS.c.kind == "refunded")
 
 
 def _sum_pay(totals: Sequence[Row[Any]]) -> dict[str, int]:

@@ -150,15 +150,15 @@ class ViewReader(ABC):
         account = chain.vault.get_account(address, block=block)
         totals = history.get_account(address)
         cases = history.list_account_cases(address, limit=_MAX_ROWS)
-        parties = [address]
-        for row in cases:
-            parties += [row.worker, row.case.report.reporter]
+        parties = [address, *(party for row in cases for party in row.parties)]
+        refunds = history.sum_refunds(address)
         reservations = []
         for position in positions:
             job = chain.market.get_job(position.job, block=block)
             reservations.append(build_reservation_view(job, position))
         account_jobs = history.list_account_jobs(address, limit=_MAX_ROWS)
-        reasons = {row.job.number: self._explain_late_pay(row.job, address) for row in account_jobs if row.held}
+        holding = [row.job for row in account_jobs if row.unreleased.get("held")]
+        reasons = {job.number: self._explain_late_pay(job, address) for job in holding}
         pay = {state: PayView(amount=show_amount(amount), steps=steps) for state, (amount, steps) in totals.pay.items()}
         numbers = {row.job.id: row.job.number for row in account_jobs}
         events = history.list_account_events(address, list(numbers), limit=_MAX_ROWS)
@@ -177,6 +177,11 @@ class ViewReader(ABC):
             pay=pay,
             late_pay={number: reason for number, reason in reasons.items() if reason},
             balance=show_amount(account.balance),
+            refunded=show_amount(refunds),
+            # The balance can be larger, because the index lags, or because it has stake that has finished unbonding.
+            withdrawn=show_amount(max(0, totals.earned + refunds - account.balance)),
+            recipient=account.recipient or address,
+            wallet=show_amount(chain.token.balance_of(address, block=block)),
             stake=show_amount(account.stake),
             reserved_stake=show_amount(account.reserved_stake),
             unbonding=show_amount(account.unbonding),
@@ -187,6 +192,7 @@ class ViewReader(ABC):
             events=[(numbers[event.job], view) for event, view in zip(events, event_views, strict=True)],
             reservations=reservations,
             jobs=[build_job_row(row) for row in account_jobs],
+            submitted=self._summarize_all(row.job for row in account_jobs if "submitter" in row.roles),
             reports=[build_report_view(row) for row in cases],
             machines=machines,
             symbol=currency_symbol(),
@@ -225,7 +231,7 @@ class ViewReader(ABC):
         return [(point.steps, point.loss) for point in thinned if point.loss is not None]
 
     def _build_case_view(self, accusation: Accusation, job: Job) -> CaseView:
-        judges = [] if accusation.case is None else [ruling.verifier for ruling in accusation.case.rulings]
+        judges = [] if accusation.case is None else accusation.case.judges
         names = self._find_names([accusation.worker, accusation.reporter, *judges])
         rewards = self._history.list_rewards(accusation.id)
         spec = self._history.get_spec(job.id)

@@ -16,7 +16,7 @@ from sentinel_market.coordinator.api.cache import ViewCache
 from sentinel_market.coordinator.api.dependencies import CoordinatorDep
 from sentinel_market.coordinator.api.openapi import errors
 from sentinel_market.coordinator.page.runs import RunReader
-from sentinel_market.coordinator.page.views.account import AccountView
+from sentinel_market.coordinator.page.views.account import AccountPoolsView, AccountView
 from sentinel_market.coordinator.page.views.case import CaseView
 from sentinel_market.coordinator.page.views.job import JobDetailView, JobListView
 from sentinel_market.coordinator.page.views.market import JoinView, MarketView, build_join_view
@@ -44,6 +44,7 @@ class Page:
         self.job_cache = ViewCache(max_age)
         self.worker_cache = ViewCache(max_age)
         self.account_cache = ViewCache(max_age)
+        self.pledge_cache = ViewCache(max_age)
         self.case_cache = ViewCache(max_age)
 
 
@@ -55,7 +56,7 @@ async def _get_page(request: Request) -> Page:
 _PageDep = Annotated[Page, Depends(_get_page)]
 _JobNumber = Annotated[int, PathParameter(ge=1, description="The job's number, which counts from 1.")]
 _PoolNumber = Annotated[int, PathParameter(ge=1, description="The number of the run's pool, which counts from 1.")]
-_PageNumber = Annotated[int, Query(alias="page", ge=1, description="The first page has the newest jobs.")]
+_PageNumber = Annotated[int, Query(alias="page", ge=1, description="The first page has the newest ones.")]
 _Origin = Annotated[
     str,
     Query(
@@ -136,6 +137,14 @@ async def get_account(address: _Address, page: _PageDep) -> Response:
     """Return an account's machine, earnings, stake and jobs."""
     address = to_checksum_address(address)
     return await page.account_cache.get_response(address, partial(page.reader.read_account, address))
+
+
+@router.get("/api/accounts/{address}/pools", response_model=AccountPoolsView, responses=errors(422))
+async def list_account_pools(address: _Address, page: _PageDep, number: _PageNumber = 1) -> Response:
+    """Return the pools that an account has organized or backed, among one page of all pools."""
+    address = to_checksum_address(address)
+    read = partial(page.reader.read_account_pools, address, number)
+    return await page.pledge_cache.get_response((address, number), read)
 
 
 @router.get("/api/cases/{case_id}", response_model=CaseView, responses=errors(404, 422))

@@ -4,15 +4,17 @@ Opening a pool costs only gas, so the newest pools may all be spam. The page the
 pledged money. To bound its cost, a refresh reads only the listed pools, and the next few in a cycle through all pools.
 """
 
+import math
 from collections import Counter
 from collections.abc import Sequence
 from threading import Lock
 from typing import Final
 
-from cachetools import LRUCache, cached
+from cachetools import LRUCache, TTLCache, cached
 from fastapi import HTTPException
 
 from sentinel_market.coordinator.page.reader import ViewReader
+from sentinel_market.coordinator.page.views.account import AccountPoolsView, build_pool_row
 from sentinel_market.coordinator.page.views.job import (
     describe_coverage,
     list_terms,
@@ -47,6 +49,7 @@ from sentinel_market.verification.report import find_record
 
 MAX_LISTED: Final = 6
 SWEEP_POOLS: Final = 20
+POOLS_PER_PAGE: Final = 20
 _RECENT_SECONDS: Final = 7 * 86_400
 _MAX_WORKERS: Final = 100
 
@@ -137,6 +140,21 @@ class RunReader(ViewReader):
             checkpoint=self._find_checkpoint(job) if job and any(row.kept_steps for row in rows) else None,
             names=self._find_names([pool.organizer, terms.verifier, *(leader.account for leader in leaders)]),
         )
+
+    def read_account_pools(self, address: str, page: int) -> AccountPoolsView:
+        """Return the pools of a checksummed address. No contract lists them, so each pool of the page is asked."""
+        pools = self._chain.pools
+        numbers = range(pools.pool_count(), 0, -1)
+        rows = []
+        for number in numbers[(page - 1) * POOLS_PER_PAGE : page * POOLS_PER_PAGE]:
+            pledge = pools.get_pledge(number, address)
+            if pledge.amount or self._read_organizer(number) == address:
+                rows.append(build_pool_row(pools.get_pool(number), pledge, address))
+        return AccountPoolsView(pools=rows, page=page, num_pages=max(1, math.ceil(len(numbers) / POOLS_PER_PAGE)))
+
+    @cached(TTLCache(1024, ttl=3600), lock=Lock())  # A reorganization of the chain can give a number to another pool.
+    def _read_organizer(self, number: int) -> str:
+        return self._chain.pools.get_pool(number).organizer
 
     def _list_needs(self, pool: Pool) -> list[tuple[str, str]]:
         spec, plan, problem = self._read_opening(pool)

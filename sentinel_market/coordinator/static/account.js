@@ -1,4 +1,4 @@
-// An account: its machine, its earnings and stake, its jobs, and its cases.
+// An account: its machine, its money and stake, its jobs and pools, and its cases.
 
 import { chart } from "./chart.js";
 import { element } from "./dom.js";
@@ -24,14 +24,17 @@ import {
   jobLink,
   notice,
   pageHead,
+  runLink,
   strong,
   table,
+  twoLines,
 } from "./components.js";
+import { jobCell, pager } from "./jobs.js";
 import { payCard } from "./pay.js";
 
 const MIN_DAYS = 7;
 
-export function renderAccount([account]) {
+export function renderAccount([account, pools]) {
   const title = account.names[account.address] ?? "Account";
   const badges = [
     account.machines.length > 0 &&
@@ -40,16 +43,20 @@ export function renderAccount([account]) {
     account.is_verifier && badge("verifier"),
     account.is_owner && badge("owner"),
   ];
+  const workedJobs = account.jobs.filter(({ roles }) => roles.some((role) => role !== "submitter"));
   const main = [
     earningsCard(account),
     Object.values(account.pay).some(({ steps }) => steps > 0) && payCard("Pay as a worker", account.pay),
-    jobsCard(account),
+    account.submitted.length > 0 && submittedCard(account),
+    (pools.pools.length > 0 || pools.num_pages > 1) && poolsCard(account, pools),
+    (workedJobs.length > 0 || !(account.jobs.length || pools.pools.length)) && jobsCard(workedJobs),
     account.reservations.length > 0 && reservationsCard(account),
     account.drops.length > 0 && dropsCard(account),
     account.reports.length > 0 && reportsCard(account),
     account.events.length > 0 && transactionsCard(account),
   ];
   const side = [
+    moneyCard(account),
     account.machines.map(machineCard),
     !account.machines.length && card("Machine", {}, emptyState("This account lists no machine.")),
     account.unbonding_ends_at !== null && unbondingCard(account),
@@ -82,7 +89,7 @@ export function renderAccount([account]) {
 
 function earningsCard({ daily_earnings: days, symbol }) {
   const firstPaid = days.findIndex(([, amount]) => amount > 0);
-  if (firstPaid < 0) return card("Earnings by day", {}, emptyState(`No earnings in the last ${days.length} days.`));
+  if (firstPaid < 0) return null;
   const shown = days.slice(Math.min(firstPaid, days.length - MIN_DAYS));
   return card(
     "Earnings by day",
@@ -92,6 +99,56 @@ function earningsCard({ daily_earnings: days, symbol }) {
       x: { formatTick: formatDay, formatValue: formatDay },
       formatValue: (amount) => `${formatFigure(amount)} ${symbol}`,
       series: [{ label: "Earned", color: "accent", bars: true, points: shown }],
+    }),
+  );
+}
+
+const moneyCard = (account) =>
+  card(
+    "Money in and out",
+    { hint: "A contract keeps earnings and refunds until they are withdrawn. A running worker withdraws between jobs." },
+    descriptionList([
+      ["Earnings", account.earned],
+      ["Refunds of its jobs", account.refunded],
+      ["Withdrawn", account.withdrawn],
+      ["Withdrawals go to", account.recipient === account.address ? "Its own wallet" : accountLink(account.recipient)],
+      ["In its wallet", strong(account.wallet)],
+    ]),
+  );
+
+const submittedCard = ({ submitted }) =>
+  card(
+    "Submitted jobs",
+    { hint: "After a job, sentinel job close refunds its unspent budget, unless tune has done so." },
+    table(submitted, {
+      key: (job) => job.number,
+      columns: [
+        { title: "Job", cell: jobCell },
+        { title: "State", cell: (job) => badge(job.state) },
+        { title: "Paid in", isNumber: true, cell: (job) => job.budget },
+        { title: "Spent", isNumber: true, cell: (job) => job.spent },
+        { title: "In escrow", isNumber: true, cell: (job) => job.in_escrow },
+        { title: "Refunded", isNumber: true, cell: (job) => strong(job.refunded ?? "–") },
+      ],
+    }),
+  );
+
+function poolsCard({ address }, { pools, page, num_pages: numPages }) {
+  const roles = (pool) => [pool.is_organizer && "organizer", pool.pledge && "backer"].filter(Boolean).join(", ");
+  const hint = "Pledges and refunds go through the wallet. A pledge that was taken back early is not listed.";
+  return card(
+    "Open runs",
+    { hint, action: numPages > 1 && pager(`#/account/${address}/pools`, page, numPages) },
+    table(pools, {
+      key: (pool) => pool.number,
+      whenEmpty: `This account has no part in the pools on page ${page} of ${numPages}.`,
+      columns: [
+        { title: "Pool", cell: (pool) => [strong(runLink(pool.number)), " ", badge(pool.state)] },
+        { title: "Role", cell: (pool) => capitalize(roles(pool)) },
+        { title: "All pledges", isNumber: true, cell: (pool) => pool.pledged },
+        { title: "Its pledge", isNumber: true, cell: (pool) => pool.pledge ?? "–" },
+        { title: "Refunded", isNumber: true, cell: (pool) => strong(pool.refunded ?? "–") },
+      ],
     }),
   );
 }
@@ -148,11 +205,12 @@ function reservationsCard(account) {
   );
 }
 
-function jobsCard(account) {
+function jobsCard(jobs) {
+  const lost = (job) => Object.entries(job.lost).map(([state, amount]) => `${amount} ${state}`);
   return card(
     "Recent jobs",
     {},
-    table(account.jobs, {
+    table(jobs, {
       key: (job) => job.number,
       whenEmpty: "This account has not taken part in a job.",
       columns: [
@@ -160,7 +218,7 @@ function jobsCard(account) {
         { title: "Role", cell: (job) => capitalize(job.roles.join(", ")) },
         { title: "Paid steps", isNumber: true, cell: (job) => (job.steps ? formatCount(job.steps) : "–") },
         { title: "Held", isNumber: true, cell: (job) => job.held ?? "–" },
-        { title: "Earned", isNumber: true, cell: (job) => strong(job.earned) },
+        { title: "Earned", isNumber: true, cell: (job) => twoLines(strong(job.earned), lost(job).join(", ")) },
       ],
     }),
   );
@@ -199,6 +257,7 @@ function reportsCard(account) {
         { title: "Job", cell: (report) => jobLink(report.job) },
         { title: "Reporter", cell: (report) => party(report.reporter) },
         { title: "Accused", cell: (report) => party(report.worker) },
+        { title: "Judges", cell: (report) => report.judges.map((judge) => element("div", {}, party(judge))) },
         { title: "Outcome", cell: (report) => badge(report.status) },
       ],
     }),

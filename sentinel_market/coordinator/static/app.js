@@ -26,8 +26,8 @@ const ROUTES = [
     render: renderJob,
   },
   {
-    pattern: /^#\/account\/(0x[0-9a-fA-F]{40})$/,
-    paths: (address) => [`/api/accounts/${address}`],
+    pattern: /^#\/account\/(0x[0-9a-fA-F]{40})(?:\/pools\/([1-9]\d{0,8}))?$/,
+    paths: (address, page = 1) => [`/api/accounts/${address}`, `/api/accounts/${address}/pools?page=${page}`],
     render: renderAccount,
   },
   {

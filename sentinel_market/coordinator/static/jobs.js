@@ -4,22 +4,21 @@ import { element } from "./dom.js";
 import { plural } from "./format.js";
 import { badge, card, jobLink, jobTitle, note, pageHead, stepsCell, strong, table, twoLines } from "./components.js";
 
-export function renderJobs([{ jobs, page, num_pages: numPages, num_jobs: numJobs }]) {
+/** Return the links to the neighbours of a page, whose addresses begin with `path`. */
+export function pager(path, page, numPages) {
   const link = (target, text) =>
     target >= 1 && target <= numPages
-      ? element("a", { class: "button", href: `#/jobs/${target}` }, text)
+      ? element("a", { class: "button", href: `${path}/${target}`, "data-key": text }, text)
       : element("button", { type: "button", class: "button", disabled: "disabled" }, text);
-  const pager = element(
-    "nav",
-    { class: "pager", "aria-label": "Pages" },
-    link(page - 1, "Newer"),
-    link(page + 1, "Older"),
-  );
+  return element("nav", { class: "pager", "aria-label": "Pages" }, link(page - 1, "Newer"), link(page + 1, "Older"));
+}
+
+export function renderJobs([{ jobs, page, num_pages: numPages, num_jobs: numJobs }]) {
   return {
     title: "Jobs",
     content: [
       pageHead({ title: "Jobs", subtitle: note(`${plural(numJobs, "job")}, the newest first`) }),
-      card(`Page ${page} of ${numPages}`, { action: pager }, jobsTable(jobs)),
+      card(`Page ${page} of ${numPages}`, { action: pager("#/jobs", page, numPages) }, jobsTable(jobs)),
     ],
   };
 }

@@ -324,7 +324,8 @@ def test_a_refused_report_is_shown_with_its_reporter_and_moves_no_money(parties:
     assert view["worker"] == worker.account
     assert f"{parties.judge.account} refused the report" in view["ruling"][-1]
     assert view["rewards"] == []
-    for path, name in ((f"jobs/{job.read().number}", "findings"), (f"accounts/{liar.account}", "reports")):
+    places = {f"accounts/{party.account}": "reports" for party in (liar, parties.judge)}
+    for path, name in (places | {f"jobs/{job.read().number}": "findings"}).items():
         assert (case_id, "refused") in [(row["id"], row["status"]) for row in get_json(server, path)[name]]
 
 

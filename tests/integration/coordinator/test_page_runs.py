@@ -274,3 +274,14 @@ def test_spam_neither_hides_a_funded_run_nor_adds_reads(
         assert len(read_pools) <= 2 + 3
     assert lists[3:] == [[large, small]] * 3
     assert len(read_proposals) == len(set(read_proposals))
+
+
+def test_a_backer_finds_an_old_pool_on_a_later_page(
+    parties: Parties, server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(runs, "POOLS_PER_PAGE", 1)
+    backed, _ = open_run(parties, UNIT), open_run(parties)
+    pages = [get_json(server, f"accounts/{parties.outsider.account}/pools?page={page}") for page in (1, 2, 3)]
+    assert {page["num_pages"] for page in pages} == {2}
+    rows = [[(pool["number"], pool["pledge"]) for pool in page["pools"]] for page in pages]
+    assert rows == [[], [(backed, "1.00 TEST")], []]

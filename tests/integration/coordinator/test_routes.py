@@ -111,6 +111,7 @@ ROUTES = {
     ("GET", "/static/{file}"): RouteSpec(Audience.ANYBODY),
     ("GET", "/api/market"): RouteSpec(Audience.ANYBODY),
     ("GET", "/api/accounts/{address}"): RouteSpec(Audience.ANYBODY),
+    ("GET", "/api/accounts/{address}/pools"): RouteSpec(Audience.ANYBODY),
     ("GET", "/api/cases/{case_id}"): RouteSpec(Audience.ANYBODY),
     ("GET", "/api/jobs"): RouteSpec(Audience.ANYBODY),
     ("GET", "/api/join"): RouteSpec(Audience.ANYBODY),

@@ -229,3 +229,23 @@ def test_a_job_says_that_it_waits_for_a_worker_that_catches_up(browser: Browser,
         client.put_status(job.id, Status(role="verifier", account=verifier.account, state="preparing"))
 
     visit(browser, past, f"job/{job.read().number}", "Waiting for 1 worker to catch up", "Catching up")
+
+
+def test_each_party_finds_its_money(browser: Browser, past: Past) -> None:
+    parties = past.parties
+
+    def visit_account(party: Party, *texts: str) -> None:
+        visit(browser, past, f"account/{party.account}", party.account, *texts)
+        browser.run("assertNoText", "has not taken part")
+
+    row = "1.607 TEST\t0.564 TEST\t0.000 TEST\t1.043 TEST"
+    visit_account(parties.submitter, row, "Refunds of its jobs\n1.04 TEST", "1.04 TEST was refunded to the submitter")
+    browser.run("checkLayout", "account-submitter")
+    visit_account(parties.workers[0], "Withdrawn\n0.040 TEST", "Its own wallet", "10000.04 TEST", "0.040 TEST burnt")
+    browser.run("checkLayout", "account-worker", 1)
+    visit_account(parties.workers[1], "0.080 TEST returned", "returned 0.080 TEST of its pay")
+    visit_account(parties.verifier, "Verifier, reporter", f"Case {past.case_id[:8]}", "Withdrawn\n0.00 TEST")
+    visit_account(parties.judge, f"Case {past.case_id[:8]}", "This account", "for its countersignature")
+    visit_account(parties.outsider, "Pool 1 Ended\tOrganizer\t2.20 TEST", "Pool 3 Funding\tOrganizer")
+    visit_account(past.backer, "Pool 2 Full\tBacker\t2.20 TEST\t2.20 TEST\t0.00 TEST")
+    browser.run("assertNoText", "Pool 3")

@@ -1,4 +1,4 @@
-"""The JSON for an account on the public web page: its machine, earnings, stake, jobs and cases.
+"""The JSON for an account on the public web page: its machine, money, stake, jobs, pools and cases.
 
 `page/reader.py` builds it. A `job` field holds the job's number.
 """
@@ -7,11 +7,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from sentinel_market.coordinator.history.queries import JobCase
-from sentinel_market.coordinator.page.views.job import PayView
+from sentinel_market.coordinator.page.views.job import JobSummary, PayView
 from sentinel_market.coordinator.page.views.market import ListingView
 from sentinel_market.coordinator.page.views.rounds import EventView
 from sentinel_market.protocol.history import AccountJob, Drop
 from sentinel_market.protocol.market import Job
+from sentinel_market.protocol.pool import Pledge, Pool, PoolState
 from sentinel_market.protocol.settlement import NEVER, Position
 from sentinel_market.utils.amounts import show_amount
 
@@ -36,23 +37,50 @@ class ReservationView:
 
 @dataclass(frozen=True, kw_only=True)
 class AccountJobView:
-    """An account's part in a job. `steps` have been released to it as a worker."""
+    """An account's part in a job. `steps` have been released to it as a worker.
+
+    Attributes:
+        lost: Its frozen, burnt and returned pay, as far as it has any.
+    """
 
     number: int
     roles: list[str]
     steps: int
     earned: str
     held: str | None
+    lost: dict[str, str]
+
+
+@dataclass(frozen=True, kw_only=True)
+class AccountPoolView:
+    """A pool that an account has organized or backed. `pledge` and `refunded` are its own, or None without a pledge."""
+
+    number: int
+    state: PoolState
+    is_organizer: bool
+    pledged: str
+    pledge: str | None
+    refunded: str | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class AccountPoolsView:
+    """An account's pools among one page of all pools, the newest first. Pages count from 1."""
+
+    pools: list[AccountPoolView]
+    page: int
+    num_pages: int
 
 
 @dataclass(frozen=True, kw_only=True)
 class ReportView:
-    """A case that an account has reported, or in which it is accused."""
+    """A case that an account has reported or judged, or in which it is accused."""
 
     id: str
     job: int
     reporter: str
     worker: str
+    judges: list[str]
     status: str
 
 
@@ -67,6 +95,10 @@ class AccountView:
         pay: Its held, released, frozen, burnt and returned pay as a worker. Only released pay counts as `earned`.
         late_pay: Why held pay in one of `jobs` is late, by the job's number.
         balance: The amount that it can withdraw from the vault now.
+        refunded: The refunds of all jobs that it has submitted.
+        withdrawn: Its earnings and refunds, less `balance`.
+        recipient: The address to which the vault sends its withdrawals.
+        wallet: Its own tokens, outside the contracts.
         stake: All its bonded stake, which includes `reserved_stake`.
         unbonding_ends_at: When `unbonding` can be withdrawn, or None if nothing is unbonding.
         burnt_deposits: The sum of the deposits that it has lost in drops.
@@ -75,6 +107,7 @@ class AccountView:
         events: The newest transactions that concern it in `jobs`, each with the number of its job.
         daily_earnings: Pairs of a day, counted from 1970 in UTC, and an approximate amount in `symbol`, for a plot.
         jobs: Its newest jobs.
+        submitted: Those of them that it has paid for.
         names: The display names from the machines' listings, by account.
     """
 
@@ -87,6 +120,10 @@ class AccountView:
     pay: dict[str, PayView]
     late_pay: dict[int, str]
     balance: str
+    refunded: str
+    withdrawn: str
+    recipient: str
+    wallet: str
     stake: str
     reserved_stake: str
     unbonding: str
@@ -97,6 +134,7 @@ class AccountView:
     events: list[tuple[int, EventView]]
     reservations: list[ReservationView]
     jobs: list[AccountJobView]
+    submitted: list[JobSummary]
     reports: list[ReportView]
     machines: list[MachineView]
     symbol: str
@@ -116,12 +154,26 @@ def build_reservation_view(job: Job, position: Position) -> ReservationView:
 
 def build_job_row(row: AccountJob) -> AccountJobView:
     """Return the view of an account's part in a job."""
+    unreleased = {state: show_amount(amount) for state, amount in row.unreleased.items() if amount}
     return AccountJobView(
         number=row.job.number,
         roles=list(row.roles),
         steps=row.steps,
         earned=show_amount(row.earned),
-        held=show_amount(row.held) if row.held else None,
+        held=unreleased.pop("held", None),
+        lost=unreleased,
+    )
+
+
+def build_pool_row(pool: Pool, pledge: Pledge, account: str) -> AccountPoolView:
+    """Return the view of an account's part in a pool."""
+    return AccountPoolView(
+        number=pool.number,
+        state=pool.state,
+        is_organizer=pool.organizer == account,
+        pledged=show_amount(pool.pledged),
+        pledge=show_amount(pledge.amount) if pledge.amount else None,
+        refunded=show_amount(pledge.refunded) if pledge.amount else None,
     )
 
 
@@ -129,5 +181,10 @@ def build_report_view(row: JobCase) -> ReportView:
     """Return the row of a case."""
     case = row.case
     return ReportView(
-        id=case.id, job=row.job.number, reporter=case.report.reporter, worker=row.worker, status=case.outcome
+        id=case.id,
+        job=row.job.number,
+        reporter=case.report.reporter,
+        worker=row.worker,
+        judges=case.judges,
+        status=case.outcome,
     )
