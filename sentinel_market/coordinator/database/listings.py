@@ -14,6 +14,7 @@ from sentinel_market.coordinator.database.tables import LISTINGS
 from sentinel_market.protocol.listing import LISTING_SECONDS, Listing
 
 _KEEP_SECONDS: Final = 90 * 86_400
+_MAX_SEARCHED: Final = 1000
 
 
 class ListingRepository:
@@ -49,6 +50,12 @@ class ListingRepository:
         )
         rows = self._engine.fetch(query)
         return [(_parse_listing(text), expires_at) for text, expires_at in rows]
+
+    def find_named(self, text: str) -> list[str]:
+        """Return the accounts whose name contains this lower-case text, the most recently listed first."""
+        query = select(LISTINGS.c.text).where(LISTINGS.c.text.icontains(text, autoescape=True))
+        texts = self._engine.fetch_column(query.order_by(LISTINGS.c.expires_at.desc()).limit(_MAX_SEARCHED))
+        return [listing.account for listing in map(_parse_listing, texts) if text in listing.name.lower()]
 
     def list_current(self, *, now: int, limit: int, verifiers: Collection[str]) -> list[Listing]:
         """Return the current listings of these verifiers, and then of all workers, oldest first.

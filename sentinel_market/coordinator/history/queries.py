@@ -6,10 +6,10 @@ from functools import lru_cache
 from typing import Any, Final, get_args
 
 from pydantic import TypeAdapter
-from sqlalchemy import ColumnElement, Row, exists, func, select
+from sqlalchemy import ColumnElement, Row, exists, func, select, union
 
 from sentinel_market.coordinator.database.database import Database
-from sentinel_market.coordinator.database.tables import INDEX_EVENTS, INDEX_JOBS, INDEX_TOTALS, JOBS
+from sentinel_market.coordinator.database.tables import INDEX_EVENTS, INDEX_JOBS, INDEX_TOTALS, JOBS, LISTINGS
 from sentinel_market.coordinator.history.store import (
     ALL_DAYS,
     ALL_JOBS,
@@ -283,6 +283,22 @@ class History:
         query = select(INDEX_JOBS.c.job).where(is_involved | has_signed).order_by(INDEX_JOBS.c.number.desc())
         cases = self._iterate_cases(self._engine.fetch_column(query.limit(limit)))
         return [entry for entry in cases if account in entry.parties][:limit]
+
+    def list_case_ids(self) -> list[str]:
+        """Return the ids of all slashes and of all stored reports."""
+        slashed = select(INDEX_EVENTS.c.case).where(INDEX_EVENTS.c.case.is_not(None)).distinct()
+        return [*self._engine.fetch_column(slashed), *map(self._digest_report, self._database.progress.list_reports())]
+
+    def find_accounts(self, pattern: str, *, limit: int) -> list[str]:
+        """Return the accounts with an event or a listing whose address fits a pattern of SQL's LIKE, in any case."""
+        queries = (select(table.c.account).where(table.c.account.ilike(pattern)) for table in (INDEX_TOTALS, LISTINGS))
+        return self._engine.fetch_column(union(*queries).limit(limit))
+
+    def find_job_numbers(self, pattern: str, *, limit: int) -> list[int]:
+        """Return the jobs whose id fits a pattern of SQL's LIKE, or that have a transaction whose digits fit it."""
+        with_transaction = select(INDEX_EVENTS.c.job).where(INDEX_EVENTS.c.transaction.like(f"0x{pattern}"))
+        fits = INDEX_JOBS.c.job.like(pattern) | INDEX_JOBS.c.job.in_(with_transaction)
+        return self._engine.fetch_column(select(INDEX_JOBS.c.number).where(fits).limit(limit))
 
     def _iterate_cases(self, job_ids: Sequence[str]) -> Iterator[JobCase]:
         for job_id in job_ids:

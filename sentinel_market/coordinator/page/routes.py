@@ -15,7 +15,7 @@ from fastapi.responses import FileResponse, HTMLResponse
 from sentinel_market.coordinator.api.cache import ViewCache
 from sentinel_market.coordinator.api.dependencies import CoordinatorDep
 from sentinel_market.coordinator.api.openapi import errors
-from sentinel_market.coordinator.page.runs import RunReader
+from sentinel_market.coordinator.page.search import SearchReader, SearchView
 from sentinel_market.coordinator.page.views.account import AccountPoolsView, AccountView
 from sentinel_market.coordinator.page.views.case import CaseView
 from sentinel_market.coordinator.page.views.job import JobDetailView, JobListView
@@ -37,7 +37,7 @@ class Page:
     """
 
     def __init__(self, coordinator: Coordinator) -> None:
-        self.reader = RunReader(coordinator)
+        self.reader = SearchReader(coordinator)
         max_age = 1.5 * coordinator.chain.block_seconds
         self.market_cache = ViewCache(max_age)
         self.run_cache = ViewCache(max_age)
@@ -46,6 +46,7 @@ class Page:
         self.account_cache = ViewCache(max_age)
         self.pledge_cache = ViewCache(max_age)
         self.case_cache = ViewCache(max_age)
+        self.search_cache = ViewCache(max_age)
 
 
 async def _get_page(request: Request) -> Page:
@@ -69,6 +70,13 @@ _WorkerId = Annotated[
     Query(
         pattern=r"^[0-9]{1,3}-[0-9]{1,9}$",
         description="The numbers of the slot and the lease whose metrics are wanted, such as `3-1`.",
+    ),
+]
+_SearchQuery = Annotated[
+    str,
+    Query(
+        pattern=r"^[^\x00-\x1f]{1,100}$",
+        description="A name, or the whole or shortened id of an account, a case, a job or a job's transaction.",
     ),
 ]
 _Address = Annotated[str, PathParameter(pattern=r"^0x[0-9a-fA-F]{40}$", description="The account's address.")]
@@ -156,6 +164,12 @@ async def get_case(case_id: _CaseId, page: _PageDep) -> Response:
     else:
         read = partial(page.reader.read_case, case_id)
     return await page.case_cache.get_response(case_id, read)
+
+
+@router.get("/api/search", response_model=SearchView, responses=errors(422))
+async def search(query: _SearchQuery, page: _PageDep) -> Response:
+    """Return the accounts, cases, jobs and runs that have an id or a name."""
+    return await page.search_cache.get_response(query, partial(page.reader.search, query))
 
 
 @router.get("/", response_class=HTMLResponse)

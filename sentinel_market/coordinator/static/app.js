@@ -9,6 +9,7 @@ import { renderJob } from "./job.js";
 import { renderJobs } from "./jobs.js";
 import { renderMarket } from "./market.js";
 import { renderRun } from "./run.js";
+import { findHashForQuery, renderSearch } from "./search.js";
 import { notice, paragraph, useNames } from "./components.js";
 import { discoverWallets } from "./wallet.js";
 
@@ -35,6 +36,7 @@ const ROUTES = [
     paths: (id) => [`/api/cases/${id}`],
     render: renderCase,
   },
+  { pattern: /^#\/search\/([^&#]+)$/, paths: (query) => [`/api/search?query=${query}`], render: renderSearch },
 ];
 
 const main = document.querySelector("main");
@@ -84,8 +86,10 @@ function showConnection(state, outage = "") {
 }
 
 function showView() {
-  useNames(activeView.responses[0].names);
-  const { title, content } = activeView.route.render(activeView.responses, activeView.choices, activeView.session);
+  const { route, responses, choices, session } = activeView;
+  useNames(responses[0].names);
+  const { title, content, redirect } = route.render(responses, choices, session);
+  if (redirect) return location.replace(redirect);
   document.title = `${title} · Sentinel Market`;
   patch(main, content);
 }
@@ -143,15 +147,6 @@ async function navigate() {
   }
 }
 
-function findHashForQuery(query) {
-  if (/^[1-9]\d{0,14}$/.test(query)) return `#/job/${query}`;
-  const pool = query.match(/^(?:pool|run) ?([1-9]\d{0,14})$/i);
-  if (pool) return `#/run/${pool[1]}`;
-  if (/^0x[0-9a-f]{40}$/i.test(query)) return `#/account/${query}`;
-  if (/^(0x)?[0-9a-f]{64}$/i.test(query)) return `#/case/${query.slice(-64).toLowerCase()}`;
-  return null;
-}
-
 async function copyToClipboard(button) {
   const code = button.previousElementSibling;
   try {
@@ -177,17 +172,10 @@ function useWallet({ target }) {
 }
 
 const search = document.getElementById("search");
-search.addEventListener("input", () => search.query.setCustomValidity(""));
 search.addEventListener("submit", (event) => {
   event.preventDefault();
-  const target = findHashForQuery(search.query.value.trim());
-  if (target) {
-    location.hash = target;
-    search.reset();
-  } else {
-    search.query.setCustomValidity(`Type a job's number, "pool 7", an address, or the full id of a case.`);
-    search.reportValidity();
-  }
+  location.hash = findHashForQuery(search.query.value.trim());
+  search.reset();
 });
 main.addEventListener("click", ({ target }) => target.matches(".copy") && copyToClipboard(target));
 main.addEventListener("click", ({ target }) => target.matches("button[name]") && choose(target));

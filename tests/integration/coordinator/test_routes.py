@@ -116,6 +116,7 @@ ROUTES = {
     ("GET", "/api/jobs"): RouteSpec(Audience.ANYBODY),
     ("GET", "/api/join"): RouteSpec(Audience.ANYBODY),
     ("GET", "/api/jobs/{number}"): RouteSpec(Audience.ANYBODY),
+    ("GET", "/api/search"): RouteSpec(Audience.ANYBODY),
     ("GET", "/api/runs"): RouteSpec(Audience.ANYBODY),
     ("GET", "/api/runs/{pool}"): RouteSpec(Audience.ANYBODY),
 }
@@ -123,6 +124,7 @@ QUERY = {
     "after": "0",
     "wait": "0",
     "page": "1",
+    "query": "0x1234",
     "origin": "https://a.example",
     "size": str(len(DATA)),
     "start": "0",

@@ -129,6 +129,10 @@ const actions = {
     await page.keyboard.press("Enter");
   },
 
+  async waitForHash(hash) {
+    await page.waitForFunction((wanted) => location.hash.toLowerCase() === wanted, hash.toLowerCase(), { polling: 20 });
+  },
+
   async readCopy(name) {
     await page.getByRole("button", { name }).click();
     return page.evaluate(() => navigator.clipboard.readText());

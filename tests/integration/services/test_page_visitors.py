@@ -13,6 +13,7 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+import httpx
 import pytest
 from click.testing import CliRunner
 
@@ -249,3 +250,33 @@ def test_each_party_finds_its_money(browser: Browser, past: Past) -> None:
     visit_account(parties.outsider, "Pool 1 Ended\tOrganizer\t2.20 TEST", "Pool 3 Funding\tOrganizer")
     visit_account(past.backer, "Pool 2 Full\tBacker\t2.20 TEST\t2.20 TEST\t0.00 TEST")
     browser.run("assertNoText", "Pool 3")
+
+
+def test_the_search_takes_what_the_product_prints(browser: Browser, past: Past) -> None:
+    worker, organizer = past.parties.workers[0].account, past.parties.outsider.account
+    url = f"{past.shared.url}/api/cases/{past.case_id}"
+    transaction = httpx.get(url, verify=False, trust_env=False, timeout=60).json()["transaction"]["hash"]
+    case = f"case/{past.case_id}"
+    for query, path in (  # Neighbours lead to different pages.
+        (past.case_id[:8], case),
+        (short_address(worker), f"account/{worker}"),
+        (f"Case {past.case_id[:8]}", case),
+        (f"{organizer[:8]}..{organizer[-4:]}", f"account/{organizer}"),
+        (transaction, "job/1"),
+        (f"{worker[:6]}…{worker[-4:]}", f"account/{worker}"),
+        (f"{transaction[:6]}…{transaction[-4:]}", "job/1"),
+        ("Attic-Rig", f"account/{worker}"),
+        (past.job.id, "job/1"),
+        ("job 2", "job/2"),
+        ("Finding 1-1", "case/1-1"),
+    ):
+        browser.run("search", query)
+        browser.run("waitForHash", f"#/{path}")
+
+    browser.run("search", "a small model")
+    browser.run("waitForText", "Pool 3\nPool 2\nPool 1")
+    browser.run("checkLayout", "search")
+    browser.run("search", "commands")
+    browser.run("waitForText", "Job 2\nJob 1")
+    browser.run("search", "100% & <more>")
+    browser.run("waitForText", "100% & <more>", "Nothing has this id or name")
