@@ -8,6 +8,7 @@ import { toPlainText, toSentence } from "./format.js";
 import { renderJob } from "./job.js";
 import { renderJobs } from "./jobs.js";
 import { renderMarket } from "./market.js";
+import { restorePlace, switchPlace } from "./places.js";
 import { renderRun } from "./run.js";
 import { findHashForQuery, renderSearch } from "./search.js";
 import { notice, paragraph, useNames } from "./components.js";
@@ -125,21 +126,26 @@ async function refresh(view) {
 
 async function navigate() {
   const route = ROUTES.find(({ pattern }) => pattern.test(location.hash));
-  const [, id, worker] = route?.pattern.exec(location.hash) ?? [];
+  const [, id, part] = route?.pattern.exec(location.hash) ?? [];
   if (!sessions.has(location.hash)) sessions.set(location.hash, {});
   const session = sessions.get(location.hash);
-  const view = { route, id, paths: route?.paths(id, worker), responses: null, readAt: null, choices: {}, session };
-  if (worker && activeView?.route === route && activeView.id === id) {
-    // The job stays on the screen while another of its workers loads.
+  const place = switchPlace(activeView?.choices);
+  const choices = place?.choices ?? {};
+  const view = { route, id, paths: route?.paths(id, part), responses: null, readAt: null, choices, session };
+  if (activeView?.responses && activeView.route === route && activeView.id === id) {
+    // A job stays on the screen, and keeps the focus, while another of its workers loads.
     Object.assign(view, { responses: activeView.responses, readAt: activeView.readAt, choices: activeView.choices });
   } else {
     main.replaceChildren(element("div", { class: "loading", role: "status", "data-key": "loading" }, "Loading…"));
     scrollTo(0, 0);
+    if (activeView) main.focus({ preventScroll: true });
   }
   activeView = view;
   if (!route) return showMessage("Not found", "This address names no run, job, account or case.");
   await refresh(view);
-  if (worker && view === activeView) document.getElementById("worker")?.scrollIntoView({ block: "nearest" });
+  if (view !== activeView) return;
+  if (place) restorePlace(place);
+  else if (part) document.getElementById("worker")?.scrollIntoView({ block: "nearest" });
   while (view === activeView) {
     await new Promise((resolve) => setTimeout(resolve, POLL_MS));
     // A page that nobody sees asks for nothing.
@@ -180,9 +186,7 @@ search.addEventListener("submit", (event) => {
 main.addEventListener("click", ({ target }) => target.matches(".copy") && copyToClipboard(target));
 main.addEventListener("click", ({ target }) => target.matches("button[name]") && choose(target));
 main.addEventListener("click", useWallet);
-addEventListener("hashchange", () => {
-  navigate();
-  main.focus({ preventScroll: true });
-});
+main.addEventListener("submit", (event) => event.preventDefault()); // Enter has clicked the form's button already.
+addEventListener("hashchange", navigate);
 navigate();
 discoverWallets(redraw);

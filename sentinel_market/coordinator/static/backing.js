@@ -98,7 +98,7 @@ function backerControls(run, session) {
   const label = element("label", { for: "amount" }, `Amount (the smallest pledge is ${run.min_pledge})`);
   const input = element("input", { id: "amount", inputmode: "decimal", autocomplete: "off", maxlength: 80 });
   const pledgeButton = actionButton(session, "pledge", `Pledge ${run.chain.symbol}`, { isPrimary: true });
-  const form = element("div", { class: "actions", "data-key": "pledge" }, label, input, pledgeButton);
+  const form = element("form", { class: "actions", "data-key": "pledge" }, label, input, pledgeButton);
   const isFunding = run.summary.state === "funding";
   const refundLabel = isFunding ? "Take my pledge back" : "Take my refund";
   const hasClaim = run.summary.state in REFUND_HELP && amount > 0n && !settled;
@@ -122,7 +122,7 @@ function backerControls(run, session) {
 
 function actionButton({ isBusy }, action, label, { isPrimary = false, wallet = null } = {}) {
   const attributes = {
-    type: "button",
+    type: action === "pledge" ? "submit" : "button",
     class: isPrimary ? "button primary" : "button",
     "aria-disabled": isBusy && "true", // Unlike `disabled`, it keeps the keyboard's focus.
     "data-key": action,

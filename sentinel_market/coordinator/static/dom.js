@@ -14,7 +14,9 @@ export function element(name, attributes = {}, ...children) {
 
 /** Give `parent` these children. Nodes that are there already stay, so focus, selection and scrolling survive. */
 export function patch(parent, ...children) {
+  const focused = document.activeElement;
   patchChildren(parent, element("div", {}, children));
+  if (document.activeElement !== focused) focused.focus({ preventScroll: true }); // A node that moves loses the focus.
 }
 
 const getIdentity = (node) => `${node.nodeName} ${node.dataset?.key ?? ""}`;

@@ -176,9 +176,10 @@ function findingsTable(findings) {
 function eventsCard({ events }, choices) {
   const shown = choices.events ? events : events.slice(0, SHOWN_EVENTS);
   const items = shown.map((event) => eventItem(event));
+  const toggle = choices.events ? ["", "Show fewer events"] : ["all", `Show ${events.length} events`];
   return card(
     "Event log",
-    { action: shown.length < events.length && choiceButton("events", "all", `Show ${events.length} events`) },
+    { action: events.length > SHOWN_EVENTS && choiceButton("events", ...toggle) },
     events.length ? element("ol", { class: "events" }, items) : emptyState("No event is confirmed yet."),
   );
 }

@@ -177,7 +177,7 @@ class Backer {
 
   #parseAmount(text) {
     const { decimals } = this.#chain;
-    const match = text.trim().match(/^\d{1,39}(?:\.(\d+))?$/);
+    const match = text.trim().match(/^(?=\.?\d)\d{0,39}(?:\.(\d*))?$/);
     const isValid = match && (match[1] ?? "").length <= decimals;
     const amount = isValid ? ethers.parseUnits(match[0], decimals) : 0n;
     if (amount > 0n) return amount;

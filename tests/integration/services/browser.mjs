@@ -80,6 +80,11 @@ const actions = {
     wallet.ignoredMethod = method;
   },
 
+  async enterAmount(amount) {
+    await page.getByLabel("Amount").fill(amount);
+    await page.keyboard.press("Enter");
+  },
+
   async pledge(amount) {
     await page.getByLabel("Amount").fill(amount);
     await page.getByRole("button", { name: "Pledge TEST" }).click();
@@ -140,6 +145,23 @@ const actions = {
 
   async copy(name, expected) {
     assert.equal(await actions.readCopy(name), expected);
+  },
+
+  /** Press Enter on a control, and return the position of the page just before. */
+  async pressEnter(role, name) {
+    await page.locator("main").getByRole(role, { name }).last().focus();
+    const top = await page.evaluate(() => scrollY);
+    await page.keyboard.press("Enter");
+    return top;
+  },
+
+  async goBack() {
+    await page.goBack();
+  },
+
+  /** Return the text of the focused element, and the position of the page. */
+  readPlace() {
+    return page.evaluate(() => [document.activeElement.innerText, scrollY]);
   },
 
   async focusAndScroll(name) {

@@ -280,3 +280,37 @@ def test_the_search_takes_what_the_product_prints(browser: Browser, past: Past) 
     browser.run("waitForText", "Job 2\nJob 1")
     browser.run("search", "100% & <more>")
     browser.run("waitForText", "100% & <more>", "Nothing has this id or name")
+
+
+def test_the_keyboard_and_the_back_button_keep_the_focus_and_the_position(browser: Browser, past: Past) -> None:
+    visit(browser, past, "job/1", "Event log")
+    browser.run("pressEnter", "link", "1 strike")
+    browser.run("waitForText", "Stage 0, slot 0")
+    assert "1 strike" in browser.run("readPlace")[0]
+    browser.run("pressEnter", "button", "events")
+    assert browser.run("readPlace")[0] == "Show fewer events"
+
+    top = browser.run("pressEnter", "link", past.parties.submitter.account[:6])
+    assert top > 0
+    browser.run("waitForText", "Submitted jobs")
+    assert browser.run("readPlace")[1] == 0
+    browser.run("goBack")
+    browser.run("waitForText", "Show fewer events")
+    account = past.parties.submitter.account
+    assert browser.run("readPlace") == [f"{account[:6]}…{account[-4:]}", top]
+
+
+def test_enter_pledges_an_amount_without_a_leading_zero(browser: Browser, past: Past) -> None:
+    visit(browser, past, f"run/{FUNDING_POOL}", "Back this run")
+    browser.run("clickButton", "Connect Test wallet")
+    browser.run("decide", True)  # The wallet adds the chain.
+    browser.run("enterAmount", ".")
+    browser.run("waitForText", '"." is not an amount')
+    browser.run("enterAmount", ".1")
+    for step in ("Step 1 of 2", "Step 2 of 2"):
+        browser.run("waitForText", step)
+        browser.run("decide", True)
+    browser.run("waitForText", "You have pledged 0.1 TEST.")
+    browser.run("clickButton", "Take my pledge back")
+    browser.run("decide", True)
+    browser.run("waitForText", "0.1 TEST has returned to your wallet.")
