@@ -131,6 +131,7 @@ class RunReader(ViewReader):
             warnings=list_price_warnings(prices),
             chain=build_chain_view(network),
             waits_until=pool.continuing_ends_at or pool.posting_ends_at,
+            has_refunds=self._has_refunds(pool),
             jobs=rows,
             curves=self._read_curves(jobs, rows),
             books=list_books(pool, self._fee_bps),
@@ -155,6 +156,11 @@ class RunReader(ViewReader):
     @cached(TTLCache(1024, ttl=3600), lock=Lock())  # A reorganization of the chain can give a number to another pool.
     def _read_organizer(self, number: int) -> str:
         return self._chain.pools.get_pool(number).organizer
+
+    def _has_refunds(self, pool: Pool) -> bool:
+        if pool.missing:
+            return pool.pledged > 0
+        return pool.state in ("ended", "expired") and self._chain.pools.quote_successor(pool.number)[0] > 0
 
     def _list_needs(self, pool: Pool) -> list[tuple[str, str]]:
         spec, plan, problem = self._read_opening(pool)

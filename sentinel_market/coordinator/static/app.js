@@ -122,6 +122,8 @@ async function refresh(view) {
   if (view !== activeView) return;
   showConnection("Live");
   showView();
+  // A refund can open at any time. The wallet's node may fail or hang, so nothing waits for it.
+  view.session.backer?.readFunds().then(redraw, () => {});
 }
 
 async function navigate() {

@@ -1,11 +1,14 @@
 // The card in which a visitor backs a run: the warnings, and then a wallet's controls or the commands.
 
 import { element } from "./dom.js";
-import { card, commandItem, descriptionList, installLink, note, notice } from "./components.js";
+import { card, commandItem, descriptionList, emptyState, installLink, note, notice } from "./components.js";
 import { connect, explainError, wallets } from "./wallet.js";
 
 const REFUND_HELP = {
   funding: "You can take your pledge back until the pool is full.",
+  full: "The pool is full, so the pledges stay in it. The refunds open after the run, or if no job is posted in time.",
+  running: "The refunds open after the run. Each backer then withdraws its share of the unspent budget.",
+  interrupted: "The refunds open once the organizer can no longer continue the run.",
   expired: "Each backer withdraws its own pledge.",
   ended: "Each backer withdraws its share of the unspent budget, and again if more pay is returned.",
 };
@@ -15,7 +18,6 @@ const IS_LOCAL = ["localhost", "127.0.0.1", "[::1]"].includes(location.hostname)
 
 const hasHighPrice = ({ prices }) => prices.some((price) => price.is_high);
 const takesPledges = ({ summary }) => summary.state === "funding" && !summary.problem;
-const givesRefunds = ({ summary }) => summary.state in REFUND_HELP && summary.num_backers > 0;
 
 /** Run the action of a button. The view's `session` keeps the backer, the newest message, and whether it is busy. */
 export async function runWalletAction({ action, wallet }, { run, session, redraw }) {
@@ -57,16 +59,17 @@ export async function runWalletAction({ action, wallet }, { run, session, redraw
 }
 
 export function backingCard(run, commands, session) {
-  // A backer whose pledge has filled the pool still has to see that.
-  if (!takesPledges(run) && !givesRefunds(run) && !session.backer) return null;
   const { chain, summary } = run;
+  if (!takesPledges(run) && !summary.num_backers && !session.backer) return null;
+  const isEmpty = ["ended", "expired"].includes(summary.state) && !run.has_refunds;
   const limits = run.limits.map((text) => element("li", {}, text));
   const warnings = [element("ul", { class: "limits" }, limits), run.warnings.map((text) => notice("bad", text))];
   const canUseWallet = chain.is_public || (chain.local_node && IS_LOCAL);
   return card(
-    takesPledges(run) ? "Back this run" : "Your pledge",
+    takesPledges(run) ? "Back this run" : "Pledges and refunds",
     { hint: REFUND_HELP[summary.state] },
     takesPledges(run) && warnings,
+    isEmpty && emptyState("The pool has nothing to refund now."),
     descriptionList([
       ["Contract", element("code", {}, run.address)],
       [`Token (${chain.symbol})`, element("code", {}, chain.token)],
@@ -94,20 +97,21 @@ function walletPanel(run, session) {
 
 function backerControls(run, session) {
   const { backer } = session;
-  const { amount, refunded, settled } = backer.pledged;
+  const { amount, refunded } = backer.pledged;
   const label = element("label", { for: "amount" }, `Amount (the smallest pledge is ${run.min_pledge})`);
   const input = element("input", { id: "amount", inputmode: "decimal", autocomplete: "off", maxlength: 80 });
   const pledgeButton = actionButton(session, "pledge", `Pledge ${run.chain.symbol}`, { isPrimary: true });
   const form = element("form", { class: "actions", "data-key": "pledge" }, label, input, pledgeButton);
   const isFunding = run.summary.state === "funding";
   const refundLabel = isFunding ? "Take my pledge back" : "Take my refund";
-  const hasClaim = run.summary.state in REFUND_HELP && amount > 0n && !settled;
+  const hasClaim = backer.refundable > 0n;
   return [
     descriptionList([
       ["Account", element("code", {}, backer.account)],
       ["In your wallet", backer.format(backer.balance)],
       ["Your pledge", backer.format(amount)],
       refunded > 0n && ["Refunded", backer.format(refunded)],
+      hasClaim && !isFunding && ["You can take back", backer.format(backer.refundable)],
     ]),
     takesPledges(run) && (hasHighPrice(run) ? note(HIGH_PRICES) : form),
     element(
@@ -147,6 +151,6 @@ function commandList(run, commands) {
     "ul",
     { class: "commands choices", "data-key": "commands" },
     takesPledges(run) && commandItem("Pledge from a terminal", pledge, help),
-    givesRefunds(run) && commandItem("Get a refund from a terminal", refund),
+    run.has_refunds && commandItem("Get a refund from a terminal", refund),
   );
 }

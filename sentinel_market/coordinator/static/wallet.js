@@ -113,11 +113,13 @@ class Backer {
     return `${ethers.formatUnits(amount, this.#chain.decimals).replace(/\.0$/, "")} ${this.#chain.symbol}`;
   }
 
-  /** Set `balance` and `pledged`, the result of `getPledge`. */
+  /** Set `balance`, `pledged`, which is the result of `getPledge`, and `refundable`, which a refund would pay now. */
   async readFunds() {
     await this.#requireSameWallet();
     this.balance = await this.#token.balanceOf(this.account);
     this.pledged = await this.#pool.getPledge(this.account);
+    // The call reverts while the refunds are closed.
+    this.refundable = this.pledged.amount > 0n ? await this.#pool.refund.staticCall().catch(() => 0n) : 0n;
   }
 
   async useFaucet() {

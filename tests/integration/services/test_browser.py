@@ -545,7 +545,7 @@ def test_an_open_run_is_shown_from_its_funding_to_its_model(market: Market, brow
     for slot, worker in enumerate(workers[1:], start=1):
         holders[worker.chain.market.claim_slot(job_id, slot, worker.account)] = worker
     play_rounds(market, job_id, verifier, holders, spec=spec, rounds=13)
-    browser.run("waitForText", "Time left")
+    browser.run("waitForText", "Time left", "The refunds open after the run")
     browser.run("assertNoText", "reaches its deadline")
     open_run("A base model for Swahili", "Most open models barely read Swahili. This one learns it first.", 70, 45, 30)
     open_run("Tiny Proofs 1B", "A small model of mathematical text, for research on reasoning.", 35, 20)
@@ -569,6 +569,7 @@ def test_an_open_run_is_shown_from_its_funding_to_its_model(market: Market, brow
     end_early(market, job_id, verifier)
     browser.run("clickLink", "See the run")
     browser.run("waitForText", "Interrupted", "can continue it with the remaining money until", "can come earlier")
+    browser.run("waitForText", "The refunds open once the organizer can no longer continue the run")
     browser.run("assertNoText", "sentinel job refund")
     last = play_successor(market, market.records(job_id)[10], verifier)
     market.net.advance_time(MAX_CONTINUING_SECONDS)

@@ -314,3 +314,25 @@ def test_enter_pledges_an_amount_without_a_leading_zero(browser: Browser, past: 
     browser.run("clickButton", "Take my pledge back")
     browser.run("decide", True)
     browser.run("waitForText", "0.1 TEST has returned to your wallet.")
+
+
+def test_a_pool_explains_its_refunds_throughout_and_offers_none_of_zero(browser: Browser, past: Past) -> None:
+    net = past.parties.net
+    visit(browser, past, f"run/{FULL_POOL}", "Pledges and refunds", "the pledges stay in it")
+    browser.run("assertNoText", "sentinel job refund")
+    visit(browser, past, f"run/{ENDED_POOL}", "The pool has nothing to refund now")
+    browser.run("assertNoText", "sentinel job refund")
+    browser.run("chooseChain", hex(net.network.chain_id))
+    browser.run("clickButton", "Connect Test wallet")
+    browser.run("waitForText", "Your pledge\n2.2 TEST")
+    browser.run("assertNoText", "Take my refund")
+
+    # Backers share a donation too, at once if it buys no step of a successor.
+    net.chain.fund(net.network, gas=[], amounts={net.reader.pools.get_pool(ENDED_POOL).account: UNIT // 20})
+    browser.run("waitForText", "You can take back\n0.05 TEST")
+    browser.run("checkLayout", "run-refund")
+    browser.run("clickButton", "Take my refund")
+    browser.run("decide", True)
+    browser.run("waitForText", "0.05 TEST has returned to your wallet.")
+    visit(browser, past, f"account/{past.backer.account}", "Pool 1 Ended\tBacker\t2.20 TEST\t2.20 TEST\t0.050 TEST")
+    browser.run("checkLayout", "account-backer")

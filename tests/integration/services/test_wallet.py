@@ -176,8 +176,7 @@ def test_the_key_of_a_wallet_pulls_the_model_that_it_has_backed(
     job = sam.client.post(quote).history().job
     sam.client.close()
     running.wait_for_settlement(job.id)
-    browser.run("clickButton", "Take my refund")
-    browser.run("waitForText", "Nothing is left of your share")  # A finished job has spent its whole budget.
+    browser.run("waitForText", "The pool has nothing to refund now")  # A finished job has spent its whole budget.
     donation = job.terms.price // 2  # Backers share a donation too, at once if it buys no step of a successor.
     running.net.chain.fund(network, gas=[], amounts={job.submitter: donation})
     backer.refund("Take my refund", donation)

@@ -151,6 +151,7 @@ class RunDetailView:
         limits: What a backer must know before a pledge.
         warnings: What `sentinel job pledge` says of the prices.
         waits_until: The refunds of a full or an interrupted pool open at this time, unless a job is posted.
+        has_refunds: Whether a backer can take money out of the pool now.
         jobs: The run's jobs, oldest first.
         books: Pairs of a title and an amount, which add up to the pledges.
         pay: The workers' pay in each state, over all jobs.
@@ -175,6 +176,7 @@ class RunDetailView:
     warnings: list[str]
     chain: ChainView
     waits_until: int
+    has_refunds: bool
     jobs: list[RunJobView]
     curves: RunCurves
     books: list[tuple[str, str]]
