@@ -106,7 +106,7 @@ function earningsCard({ daily_earnings: days, symbol }) {
 const moneyCard = (account) =>
   card(
     "Money in and out",
-    { hint: "A contract keeps earnings and refunds until they are withdrawn. A running worker withdraws between jobs." },
+    { hint: "A contract keeps earnings and refunds until they are withdrawn. A worker withdraws between jobs." },
     descriptionList([
       ["Earnings", account.earned],
       ["Refunds of its jobs", account.refunded],

@@ -9,7 +9,10 @@ const SCREENS = { desktop: { width: 1280, height: 800 }, phone: { width: 360, he
 
 const browser = await chromium.launch({ executablePath: process.argv[2], args: ["--disable-gpu", "--disable-quic"] });
 // A shared network has a self-signed certificate, and its visitors click through the browser's warning.
-const context = await browser.newContext({ permissions: ["clipboard-read", "clipboard-write"], ignoreHTTPSErrors: true });
+const context = await browser.newContext({
+  ignoreHTTPSErrors: true,
+  permissions: ["clipboard-read", "clipboard-write"],
+});
 const page = await context.newPage();
 page.setDefaultTimeout(180_000); // A slash needs a second verifier to start torch, which is slow on a loaded machine.
 let origin = "";

@@ -153,6 +153,7 @@ def browser(past: Past, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Br
         network = past.parties.net.network
         running.run("installWallet", past.backer_secret, ["Test wallet"])
         running.run("addNode", hex(network.chain_id), network.rpc[0])
+        running.run("chooseChain", hex(network.chain_id))
         running.run("open", past.shared.url)
         yield running
         running.run("assertNoProblems")
@@ -303,7 +304,6 @@ def test_the_keyboard_and_the_back_button_keep_the_focus_and_the_position(browse
 def test_enter_pledges_an_amount_without_a_leading_zero(browser: Browser, past: Past) -> None:
     visit(browser, past, f"run/{FUNDING_POOL}", "Back this run")
     browser.run("clickButton", "Connect Test wallet")
-    browser.run("decide", True)  # The wallet adds the chain.
     browser.run("enterAmount", ".")
     browser.run("waitForText", '"." is not an amount')
     browser.run("enterAmount", ".1")
@@ -322,7 +322,6 @@ def test_a_pool_explains_its_refunds_throughout_and_offers_none_of_zero(browser:
     browser.run("assertNoText", "sentinel job refund")
     visit(browser, past, f"run/{ENDED_POOL}", "The pool has nothing to refund now")
     browser.run("assertNoText", "sentinel job refund")
-    browser.run("chooseChain", hex(net.network.chain_id))
     browser.run("clickButton", "Connect Test wallet")
     browser.run("waitForText", "Your pledge\n2.2 TEST")
     browser.run("assertNoText", "Take my refund")
