@@ -189,9 +189,11 @@ const actions = {
         const label = `${name}-${screen}-${colorScheme}`;
         await page.setViewportSize(size);
         await page.emulateMedia({ colorScheme });
-        // The accessibility check is slow. These two variants cover both layouts and both palettes.
-        if ((screen === "phone") === (colorScheme === "dark")) assert.deepEqual(await findViolations(), [], label);
-        await page.screenshot({ path: `${label}.png`, fullPage: true, caret: "initial" });
+        // The accessibility check and a screenshot are slow. These two variants cover both layouts and both palettes.
+        if ((screen === "phone") === (colorScheme === "dark")) {
+          assert.deepEqual(await findViolations(), [], label);
+          await page.screenshot({ path: `${label}.png`, fullPage: true, caret: "initial" });
+        }
         assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), size.width, `${label} overflows`);
       }
     }

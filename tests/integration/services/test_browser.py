@@ -17,6 +17,7 @@ from sentinel_market.coordinator.page import reader
 from sentinel_market.coordinator.wheel import build_wheel
 from sentinel_market.engine.compute.classes import portable_class
 from sentinel_market.engine.config.spec import ComputeClass, ModelSection
+from sentinel_market.network.chain.transactor import Transactor
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.node.participant import Participant
@@ -53,6 +54,7 @@ from sentinel_market.utils.amounts import brief_amount
 from sentinel_market.verification import periods
 from sentinel_market.verification.proofs import make_proof
 from testbed.coordinator import RunningCoordinator
+from testbed.impersonation import ImpersonatingTransactor
 from testbed.jobs_on_chain import accept_job, close_round, make_report, settle, slash
 from testbed.localnet import UNIT, Party, run_localnet
 from testbed.machines import MACHINES
@@ -130,8 +132,10 @@ def browser(tmp_path: Path) -> Iterator[Browser]:
 
 
 @pytest.fixture
-def market(tmp_path: Path) -> Iterator[Market]:
-    with run_localnet(tmp_path) as localnet, run_market(localnet, tmp_path) as running:
+def market(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Market]:
+    """Scripted parties send their transactions the quick way. A test with real programs asks for `Transactor`."""
+    transactor = getattr(request, "param", ImpersonatingTransactor)
+    with run_localnet(tmp_path) as localnet, run_market(localnet, tmp_path, transactor=transactor) as running:
         yield running
 
 
@@ -166,6 +170,7 @@ def list_gpu(market: Market, device: str, hourly_price: int, name: str, *, role:
     return party
 
 
+@pytest.mark.parametrize("market", [Transactor], indirect=True, ids=["real"])
 def test_all_views_follow_a_live_network(
     market: Market, browser: Browser, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
