@@ -119,7 +119,7 @@ const moneyCard = (account) =>
 const submittedCard = ({ submitted }) =>
   card(
     "Submitted jobs",
-    { hint: "After a job, sentinel job close refunds its unspent budget, unless tune has done so." },
+    { hint: ["If a job has ended with money in escrow, run ", element("code", {}, "sentinel job close JOB"), "."] },
     table(submitted, {
       key: (job) => job.number,
       columns: [

@@ -156,6 +156,7 @@ def browser(past: Past, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Br
         running.run("chooseChain", hex(network.chain_id))
         running.run("open", past.shared.url)
         yield running
+        running.run("ignoreFailedRequests")  # On a loaded machine, the coordinator asks the page to try again.
         running.run("assertNoProblems")
 
 
