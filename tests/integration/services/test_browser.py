@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import torch
 
+from sentinel_market.coordinator.api import cache
 from sentinel_market.coordinator.page import reader
 from sentinel_market.coordinator.wheel import build_wheel
 from sentinel_market.engine.compute.classes import portable_class
@@ -132,8 +133,9 @@ def browser(tmp_path: Path) -> Iterator[Browser]:
 
 
 @pytest.fixture
-def market(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Market]:
+def market(tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Market]:
     """Scripted parties send their transactions the quick way. A test with real programs asks for `Transactor`."""
+    monkeypatch.setattr(cache, "TIME_SHARE", 1)  # Otherwise a loaded machine serves views that are a minute old.
     transactor = getattr(request, "param", ImpersonatingTransactor)
     with run_localnet(tmp_path) as localnet, run_market(localnet, tmp_path, transactor=transactor) as running:
         yield running
