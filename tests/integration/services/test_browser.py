@@ -65,6 +65,7 @@ from testbed.small_job import make_update
 from tests.integration.coordinator.support import AUDIT_KEY, make_finding
 from tests.integration.programs.misbehavior import hanging_trainer, lying_trainer
 from tests.support.open_runs import TOKENIZER, open_pool, pledge
+from verifier.court import judging
 
 pytestmark = [pytest.mark.browser, pytest.mark.timeout(900)]
 
@@ -179,6 +180,7 @@ def test_all_views_follow_a_live_network(
     monkeypatch.setattr(reader, "JOBS_PER_PAGE", 1)
     # Each period keeps its first update. A random draw could keep the false one, and burn the honest neighbour's pay.
     monkeypatch.setattr(periods, "replaces_kept", lambda *_, new_steps, earlier_steps: earlier_steps == 0)
+    monkeypatch.setattr(judging, "_MAX_TURN_SHARE", 0)  # The judge would wait a minute for the absent verifier.
     browser.run("open", market.coordinator.url)
     browser.run("waitForText", "Nobody is online", "No job has been submitted yet")
     browser.run("checkLayout", "market-empty")
