@@ -24,7 +24,17 @@ _MAIN_FLAGS: Final = """
 --map --validation --seq-len --method --quantization --lora-rank --device --budget --data --best
 """.split()  # noqa: SIM905 (a list would take 24 lines)
 """The flags that `--help` lists. Only `job continue` has the last two."""
-_UNSTORED_FLAGS: Final = ("--out", "--merge", "--dry-run", "--yes", "--report-to", "--network", "--local", "--key")
+_UNSTORED_FLAGS: Final = (
+    "--out",
+    "--merge",
+    "--dry-run",
+    "--yes",
+    "--report-to",
+    "--network",
+    "--local",
+    "--key",
+    "--json",
+)
 """These control the command and not the training, so a config file cannot have them."""
 
 
@@ -152,9 +162,9 @@ def collect_values(
     typed, flag_problems = sift_values(options_class, given)
     stored = read_config(config) if config else {}
     for name in list(stored):
-        if (flag := "--" + name.replace("_", "-")) in _UNSTORED_FLAGS:
+        if way_out := _advise_on_unstored(SYNONYMS.get(name, name)):
             del stored[name]
-            problems.append(f"{config} cannot set {name}; remove it there, and add {flag} to the command")
+            problems.append(f"{config} cannot set {name}; remove it there, and {way_out}")
     from_file, file_problems = sift_values(options_class, stored)
     problems += flag_problems + [f"in {config}, {problem}" for problem in file_problems]
     if given.keys() & LENGTH_OPTIONS:  # For example, --steps also overrides `epochs` in the file.
@@ -163,6 +173,14 @@ def collect_values(
     # A key of the file might resolve a contradiction once it is mended.
     refuse(problems + find_mistakes(values, options_class, is_new_run=is_new_run and not file_problems))
     return values
+
+
+def _advise_on_unstored(name: str) -> str:
+    """Return how to pass a value that only the command line can have, or "" for any other name."""
+    if name in ("model", "data"):
+        return f"name the {name} in the command"
+    flag = "--" + name.replace("_", "-")
+    return f"add {flag} to the command" if flag in _UNSTORED_FLAGS else ""
 
 
 def read_config(path: Path) -> dict[str, Any]:

@@ -63,6 +63,13 @@ def _wrap_single_item(value: object) -> object:
     return value
 
 
+def _refuse_boolean(value: object) -> object:
+    """Keep `True` from passing for the choice 1, which even a strict `Literal` allows."""
+    if isinstance(value, bool):
+        raise ValueError
+    return value
+
+
 def _check_metric(metric: str) -> str:
     try:
         parse_metric(metric)
@@ -342,7 +349,7 @@ class TrainOptions(spec.Hyperparameters):
         group=COMPUTE,
         inherit="fixed",
     )
-    bits: spec.GradientBits | None = option(
+    bits: Annotated[spec.GradientBits, BeforeValidator(_refuse_boolean)] | None = option(
         None,
         "Bit width of the quantized update; 1 only with local steps, and 32 only in a local run. Default: 8, or less "
         "on a slow uplink.",

@@ -4,7 +4,9 @@ import difflib
 import tomllib
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, fields
+from datetime import date
 from functools import cache
+from numbers import Integral
 from pathlib import Path
 from typing import Any, Final, TypedDict, get_type_hints
 
@@ -121,7 +123,7 @@ class OptionsError(ConfigError):
     """Some options are wrong. `problems` has one sentence for each mistake."""
 
     def __init__(self, problems: Sequence[str]) -> None:
-        self.problems = [hide_keys(problem) for problem in problems]  # A program may print this error.
+        self.problems = [escape_controls(hide_keys(problem)) for problem in problems]  # A program may print them.
         super().__init__(format_problems(self.problems))
 
 
@@ -215,6 +217,8 @@ def sift_values(
     for name, value in given.items():
         if isinstance(value, Path) and options[name].schema.get("type") == "string":
             given[name] = str(value)
+        elif not isinstance(value, bool) and isinstance(value, Integral):  # A sweep may take its values from numpy.
+            given[name] = int(value)
     model = _get_model(options_class)
     try:
         return model.validate_python(given), problems
@@ -223,7 +227,9 @@ def sift_values(
             name = str(detail["loc"][0])
             given.pop(name, None)
             usual = f"{name} is {quote_value(values[name])}; it must be {options[name].allowed}"
-            problems.append(escape_controls(detail["msg"] if detail["type"] == SENTENCE else usual))
+            if detail["type"] == "string_type" and isinstance(detail["input"], int | float | date):
+                usual += ", in quotes"  # Without them, TOML and Python read even an address as a number.
+            problems.append(detail["msg"] if detail["type"] == SENTENCE else usual)
     return model.validate_python(given), list(dict.fromkeys(problems))  # Each wrong item of a list has its own error.
 
 
@@ -239,7 +245,7 @@ def _describe_unknown(name: str, known: Collection[str]) -> str:
     synonym = SYNONYMS.get(name.replace("-", "_"))
     if synonym:
         return f"there is no option {name}; use {synonym}"
-    shown = escape_controls(hide_keys(name)[:80])
+    shown = hide_keys(name)[:80]
     similar = difflib.get_close_matches(name, known, cutoff=0.85)
     if similar:
         return f"there is no option {shown}; did you mean {similar[0]}?"

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import click
+import numpy as np
 import pytest
 from click.testing import CliRunner
 from pydantic import Field
@@ -91,6 +92,7 @@ def test_the_help_lists_the_common_options_first() -> None:
         ({"schedule": "constant", "decay_steps": 5}, "a constant schedule has no --decay-steps 5"),
         ({"steps": True}, "steps is True; it must be an integer from 1 to 100,000,000"),
         ({"bits": 3}, "bits is 3; it must be one of 1, 2, 4, 8, 32"),
+        ({"bits": True, "local_steps": 2}, "bits is True; it must be one of 1, 2, 4, 8, 32"),
         ({"target_modules": 7}, "target_modules is 7; it must be a list of strings"),
         ({"budget": "5$"}, "budget is '5$'; it must be an amount such as 12.5"),
         ({"allowed_workers": ["bob"]}, "allowed_workers is ['bob']; it must be a list of addresses"),
@@ -108,6 +110,16 @@ def test_a_bad_option_is_named_with_its_value_and_its_range(values: dict[str, An
     with pytest.raises(ConfigError) as raised:
         Options.from_values(values)
     assert str(raised.value).startswith(sentence)
+
+
+def test_an_integer_of_numpy_becomes_a_plain_one() -> None:
+    options = Options(lora_rank=np.int64(8), seed=np.uint8(3))
+    assert repr((options.lora_rank, options.seed)) == "(8, 3)"
+
+
+def test_an_error_shows_the_invisible_characters_of_a_map() -> None:
+    with pytest.raises(ConfigError, match=r"^--map prompt=q\\ncompletion=a,\\x1b is not valid"):
+        parse("--map", "prompt=q\ncompletion=a,\x1b")
 
 
 def test_an_amount_may_be_a_number() -> None:
@@ -131,7 +143,25 @@ def test_flags_override_single_values_of_the_config_file(tmp_path: Path) -> None
     assert values == {"keep_history": True, "weight_decay": 3.0, "epochs": 2}
 
 
-@pytest.mark.parametrize(("name", "flag"), [("out", "--out"), ("merge", "--merge"), ("report_to", "--report-to")])
+@pytest.mark.parametrize("line", [f"verifier = {ADDRESS}", f"allowed_workers = [{ADDRESS}]", "name = 2027-01-09"])
+def test_a_string_that_toml_reads_as_a_number_or_a_date_is_told_to_get_quotes(line: str, tmp_path: Path) -> None:
+    (tmp_path / "job.toml").write_text(line)
+    with pytest.raises(ConfigError, match=r", in quotes$"):
+        parse("--config", str(tmp_path / "job.toml"))
+
+
+@pytest.mark.parametrize(("name", "argument"), [("model", "model"), ("data", "data"), ("dataset_name", "data")])
+def test_a_key_for_the_model_or_the_data_is_sent_to_the_command(name: str, argument: str, tmp_path: Path) -> None:
+    (tmp_path / "job.toml").write_text(f"{name} = 'a'")
+    sentence = rf"^\S+job.toml cannot set {name}; remove it there, and name the {argument} in the command$"
+    with pytest.raises(ConfigError, match=sentence):
+        parse("--config", str(tmp_path / "job.toml"))
+
+
+@pytest.mark.parametrize(
+    ("name", "flag"),
+    [("out", "--out"), ("output_dir", "--out"), ("merge", "--merge"), ("report_to", "--report-to"), ("json", "--json")],
+)
 def test_a_key_that_controls_the_command_is_refused_with_its_flag(name: str, flag: str, tmp_path: Path) -> None:
     (tmp_path / "job.toml").write_text(f"steps = 9\n{name} = true")
     sentence = rf"^\S+job.toml cannot set {name}; remove it there, and add {flag} to the command$"
