@@ -50,14 +50,22 @@ def run_and_exit(root: click.Group, args: Sequence[str] | None, prog_name: str |
         report = _describe_error(error)
         if _is_debugging():
             click.echo(_mask_keys(traceback.format_exc(), args), err=True, nl=False)
-        try:
-            as_json = "--json" in args
-            click.echo(_mask_keys(_format_error(error, report, as_json=as_json), args), err=not as_json)
-        except BrokenPipeError:
-            # click handles a closed pipe only while the command runs. Python would flush stdout again at exit.
-            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        as_json = "--json" in args
+        _print_error(_mask_keys(_format_error(error, report, as_json=as_json), args), to_stderr=not as_json)
         sys.exit(report["exit_code"])
     sys.exit(result if isinstance(result, int) else 0)
+
+
+def _print_error(text: str, *, to_stderr: bool) -> None:
+    """Print an error without changing the exit code. If stdout is on a full disk, the error goes to stderr."""
+    try:
+        click.echo(text, err=to_stderr)
+    except OSError as error:
+        # click handles a closed pipe only while the command runs. Python would flush the stream again at exit.
+        stream = sys.stderr if to_stderr else sys.stdout
+        os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
+        if not (to_stderr or isinstance(error, BrokenPipeError)):
+            _print_error(text, to_stderr=True)
 
 
 def _format_error(error: BaseException, report: Mapping[str, Any], *, as_json: bool) -> str:

@@ -1,5 +1,6 @@
 """All wrong options of a call are named at once, and before torch is imported."""
 
+import json
 import subprocess
 import sys
 from pathlib import Path
@@ -184,3 +185,12 @@ def test_a_key_in_place_of_an_address_is_not_printed() -> None:
 def test_an_integer_that_python_cannot_write_is_a_wrong_value(sentinel: CommandLine, line: str) -> None:
     Path("run.toml").write_text(line.format("0x" + "f" * 5000))
     assert "too long to show" in sentinel("tune", "m", "d", "--config", "run.toml", code=2).output
+
+
+def test_a_mistake_keeps_its_exit_code_if_the_output_is_on_a_full_disk() -> None:
+    command = [sys.executable, "-m", "sentinel_market", "nope"]
+    with Path("/dev/full").open("wb") as full:
+        as_text = subprocess.run(command, stderr=full, check=False)
+        as_json = subprocess.run([*command, "--json"], stdout=full, stderr=subprocess.PIPE, check=False)
+    assert as_text.returncode == as_json.returncode == 2
+    assert json.loads(as_json.stderr)["error"]["message"].startswith("No such command 'nope'.")
