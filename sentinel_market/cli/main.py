@@ -11,7 +11,7 @@ import click
 from sentinel_market.cli.errors import EXIT_CODES, run_and_exit
 from sentinel_market.utils.interrupts import repeat_lost_interrupts
 from sentinel_market.utils.settings import VARIABLE_HELP, hide_secrets
-from sentinel_market.utils.startup import quick_exit, speed_up_imports, use_deterministic_settings
+from sentinel_market.utils.startup import fill_closed_streams, quick_exit, speed_up_imports, use_deterministic_settings
 from sentinel_market.utils.version import VERSION_TEXT
 
 CommandTable = dict[str, tuple[str, str]]
@@ -102,6 +102,7 @@ def cli() -> None:
 
 def main() -> NoReturn:
     """Run the command line of this process."""
+    fill_closed_streams()
     hide_secrets()
     repeat_lost_interrupts()
     speed_up_imports()

@@ -11,6 +11,7 @@ import sys
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from pathlib import Path
 from types import ModuleType
 from typing import Any, Final, NoReturn
 
@@ -42,6 +43,16 @@ class _UnusedModule(ModuleType):
     def __getattr__(self, name: str) -> None:
         if name.startswith("_"):
             raise AttributeError(name)
+
+
+def fill_closed_streams() -> None:
+    """Open the null device for each standard stream that the shell has closed, which Python sets to None.
+
+    Call it before opening any file. That file would get the stream's descriptor, and so the warnings of C libraries.
+    """
+    for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
+        if getattr(sys, name) is None:
+            setattr(sys, name, Path(os.devnull).open(mode, errors="replace"))  # noqa: SIM115 (it stays open)
 
 
 def speed_up_imports() -> None:

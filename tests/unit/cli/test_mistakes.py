@@ -194,3 +194,9 @@ def test_a_mistake_keeps_its_exit_code_if_the_output_is_on_a_full_disk() -> None
         as_json = subprocess.run([*command, "--json"], stdout=full, stderr=subprocess.PIPE, check=False)
     assert as_text.returncode == as_json.returncode == 2
     assert json.loads(as_json.stderr)["error"]["message"].startswith("No such command 'nope'.")
+
+
+def test_a_command_runs_with_closed_streams(tmp_path: Path) -> None:
+    command = ["sh", "-c", '"$@" <&- >&- 2>&-', "sh", sys.executable, "-m", "sentinel_market", "key", "import", "a"]
+    environment = environment_without_settings() | {"SENTINEL_HOME": str(tmp_path)}
+    assert subprocess.run(command, env=environment, check=False).returncode == 2  # Nobody can type a password.
