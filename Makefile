@@ -169,7 +169,7 @@ real-run: setup-dev ## two pipelines on home links learn English, in up to two h
 bench: setup-dev ## each feature's time and memory at two sizes, against its peer; about half an hour, or name some: ARGS='train pull'
 	@$(BIN)/python -m lab.speed $(ARGS)
 
-bench-paper: setup-dev ## the paper's experiment with 32 workers, and the README's figure of it; about 7 minutes
+bench-paper: setup-dev ## the paper's experiment with 32 workers, and the README's figure of it; up to 15 minutes
 	@$(BIN)/python -m lab.bench.paper --figure docs/images/paper.svg
 
 bench-table: setup ## the paper's first table with the detector alone, for three seeds; about 40 minutes on two cores, and it needs Debian's apt
