@@ -209,3 +209,18 @@ def test_the_settings_of_a_job_survive_a_new_protocol_version(open_index: OpenIn
     index.database.jobs.get_or_create("job", "submitter")
     index.database.jobs.put_file("job", json.dumps(json.loads(spec.to_bytes()) | {"removed_since": 1}).encode())
     assert index.history.get_spec("job") == spec
+
+
+def test_the_index_finds_short_ids_refunds_and_a_judges_cases(past: Past, open_index: OpenIndex) -> None:
+    index = open_index()
+    index_all_blocks(index.indexer)
+    history, cheat = index.history, past.cheat.account
+
+    assert history.find_accounts(f"{cheat[:8]}%{cheat[-4:]}".lower(), limit=5) == [cheat]
+    assert history.find_job_numbers(f"{past.jobs[1][:12]}%", limit=5) == [2]
+    transaction = history.list_events(past.jobs[0])[0].transaction
+    assert history.find_job_numbers(f"{transaction[2:14]}%", limit=5) == [1]
+    assert history.list_case_ids() == [past.case]
+    assert [entry.case.id for entry in history.list_account_cases(past.judge.account)] == [past.case]
+    assert history.sum_refunds(past.submitter.account) == past.net.reader.market.get_job(past.jobs[0]).refund > 0
+    assert index.database.listings.find_named("%") == []
