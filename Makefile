@@ -123,7 +123,7 @@ $(VENDOR)/ethers.min.js: node_modules/.installed | $(VENV)/.package
 
 RUNNABLE := $(VENV)/.package $(VENDOR)/ethers.min.js
 INSTALLED := $(RUNNABLE) $(VENV)/.bytecode artifacts/.compiled
-# Where PYTHONDONTWRITEBYTECODE is set, each process would compile our sources again.
+# Outside make, PYTHONDONTWRITEBYTECODE may be set, and each process would then compile our sources again.
 COMPILE_SOURCES := $(BIN)/python -m compileall -q sentinel_detector sentinel_market worker verifier lab testbed
 
 # With two jobs, Python's packages are installed while the contracts are compiled.

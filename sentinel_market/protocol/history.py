@@ -110,7 +110,11 @@ class AccountHistory:
 
 @dataclass(frozen=True, kw_only=True)
 class AccountJob:
-    """An account's part in a job. `steps` have been released to it as a worker, and `unreleased` is its other pay."""
+    """An account's part in a job. `steps` have been released to it as a worker.
+
+    Attributes:
+        unreleased: Its held, frozen, burnt and returned pay, by state. A state that it never had is missing.
+    """
 
     job: Job
     roles: tuple[str, ...]

@@ -244,7 +244,11 @@ class LocalRun:
         return blobs
 
     def _restore_harmful_rounds(self) -> None:
-        """Add the counts that release 0.30 did not save. Before a run's last round, all updates have equal steps."""
+        """Add the counts of harmful rounds that release 0.30 did not save.
+
+        `count_harmful_rounds` weighs each update by its steps, which the metrics lack. Counting the updates gives the
+        same result, because all updates have equal steps before a run's last round.
+        """
         num_updates = self.spec.parallelism.replicas * self.spec.parallelism.devices
         harmful_rounds = 0
         for step, metrics in self.metrics.items():

@@ -114,7 +114,7 @@ class History:
         return JobSpec.from_archive(self._database.jobs.get_file(job_id) or b"")
 
     def list_events(self, job_id: str, *, limit: int = 50) -> list[Event]:
-        """Return a job's newest events, without the individual payments."""
+        """Return a job's newest events. The only payments among them are refunds, and pay that a slash returned."""
         query = select(INDEX_EVENTS).where(INDEX_EVENTS.c.job == job_id, _is_logged())
         return [decode_event(row) for row in self._fetch(query.order_by(INDEX_EVENTS.c.id.desc()).limit(limit))]
 
@@ -175,7 +175,7 @@ class History:
         return AccountHistory(pay=pay, earned=_sum_pay(rows)["earned"], burnt_deposits=burnt_deposits, slashed=slashed)
 
     def list_account_events(self, account: str, job_ids: Sequence[str], *, limit: int) -> list[Event]:
-        """Return the newest events about an account in some jobs, with its rewards and refunds but no other pay."""
+        """Return the events of `list_events` that concern an account in some jobs, and its rewards for slashes."""
         query = select(INDEX_EVENTS).where(INDEX_EVENTS.c.job.in_(job_ids), _is_logged("reporter", "countersigner"))
         is_own = (INDEX_EVENTS.c.account == account) | _is_refund_to(account)
         rows = self._fetch(query.where(is_own).order_by(INDEX_EVENTS.c.id.desc()).limit(limit))
@@ -290,12 +290,12 @@ class History:
         return [*self._engine.fetch_column(slashed), *map(self._digest_report, self._database.progress.list_reports())]
 
     def find_accounts(self, pattern: str, *, limit: int) -> list[str]:
-        """Return the accounts with an event or a listing whose address fits a pattern of SQL's LIKE, in any case."""
+        """Return the accounts with an event or a listing whose address fits a LIKE pattern, ignoring case."""
         queries = (select(table.c.account).where(table.c.account.ilike(pattern)) for table in (INDEX_TOTALS, LISTINGS))
         return self._engine.fetch_column(union(*queries).limit(limit))
 
     def find_job_numbers(self, pattern: str, *, limit: int) -> list[int]:
-        """Return the jobs whose id fits a pattern of SQL's LIKE, or that have a transaction whose digits fit it."""
+        """Return the jobs whose id, or one of whose transactions, fits a lower-case LIKE pattern without `0x`."""
         with_transaction = select(INDEX_EVENTS.c.job).where(INDEX_EVENTS.c.transaction.like(f"0x{pattern}"))
         fits = INDEX_JOBS.c.job.like(pattern) | INDEX_JOBS.c.job.in_(with_transaction)
         return self._engine.fetch_column(select(INDEX_JOBS.c.number).where(fits).limit(limit))
@@ -314,7 +314,11 @@ class History:
 
 
 def _is_logged(*more_kinds: str) -> ColumnElement[bool]:
-    """Select the events of a job's log. Returned pay is one, unless the owner's decision tells of it already."""
+    """Select the events that a job's log shows, and those of further kinds.
+
+    A slash and the owner's decision both cause a `returned` event. The decision also has its own event, `pay_returned`,
+    so we leave out the `returned` event of the same transaction.
+    """
     event = INDEX_EVENTS.c
     decision = INDEX_EVENTS.alias()
     is_decided = select(decision).filter_by(job=event.job, kind="pay_returned", transaction=event.transaction).exists()

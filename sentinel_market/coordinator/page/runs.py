@@ -143,7 +143,10 @@ class RunReader(ViewReader):
         )
 
     def read_account_pools(self, address: str, page: int) -> AccountPoolsView:
-        """Return the pools of a checksummed address. No contract lists them, so each pool of the page is asked."""
+        """Return the pools that a checksummed address has organized or backed, among one page of all pools.
+
+        No contract lists an account's pools, so we ask each pool of the page. The page bounds these reads of the chain.
+        """
         pools = self._chain.pools
         numbers = range(pools.pool_count(), 0, -1)
         rows = []
@@ -153,13 +156,15 @@ class RunReader(ViewReader):
                 rows.append(build_pool_row(pools.get_pool(number), pledge, address))
         return AccountPoolsView(pools=rows, page=page, num_pages=max(1, math.ceil(len(numbers) / POOLS_PER_PAGE)))
 
-    @cached(TTLCache(1024, ttl=3600), lock=Lock())  # A reorganization of the chain can give a number to another pool.
+    # The entries expire, because a reorganization of the chain can give a number to another pool.
+    @cached(TTLCache(1024, ttl=3600), lock=Lock())
     def _read_organizer(self, number: int) -> str:
         return self._chain.pools.get_pool(number).organizer
 
     def _has_refunds(self, pool: Pool) -> bool:
         if pool.missing:
             return pool.pledged > 0
+        # The contract has no getter for the money that is left, but a successor's quote begins with that amount.
         return pool.state in ("ended", "expired") and self._chain.pools.quote_successor(pool.number)[0] > 0
 
     def _list_needs(self, pool: Pool) -> list[tuple[str, str]]:

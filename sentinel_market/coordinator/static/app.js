@@ -128,6 +128,7 @@ async function refresh(view) {
 
 async function navigate() {
   const route = ROUTES.find(({ pattern }) => pattern.test(location.hash));
+  // `part` is a job's worker, or the page of an account's pools.
   const [, id, part] = route?.pattern.exec(location.hash) ?? [];
   if (!sessions.has(location.hash)) sessions.set(location.hash, {});
   const session = sessions.get(location.hash);
@@ -135,7 +136,7 @@ async function navigate() {
   const choices = place?.choices ?? {};
   const view = { route, id, paths: route?.paths(id, part), responses: null, readAt: null, choices, session };
   if (activeView?.responses && activeView.route === route && activeView.id === id) {
-    // A job stays on the screen, and keeps the focus, while another of its workers loads.
+    // A job or an account stays on the screen, and keeps the focus, while another of its parts loads.
     Object.assign(view, { responses: activeView.responses, readAt: activeView.readAt, choices: activeView.choices });
   } else {
     main.replaceChildren(element("div", { class: "loading", role: "status", "data-key": "loading" }, "Loading…"));

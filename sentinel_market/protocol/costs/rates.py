@@ -54,7 +54,8 @@ def measure_hourly_pay(lease: Lease, recorded_at: int, steps: StepTotals) -> int
 
     Args:
         recorded_at: The block time of the job's newest record. Later work is not paid yet, so its time does not count.
-        steps: The steps of the lease's account. The chain counts lost pay by account, so each lease bears its share.
+        steps: The steps of the lease's account, or of the whole job. The chain does not count lost pay by lease, so we
+            reduce the lease's pay by the share of these steps that was frozen, burnt or returned.
     """
     if not lease.earned:
         return None

@@ -40,7 +40,7 @@ class AccountJobView:
     """An account's part in a job. `steps` have been released to it as a worker.
 
     Attributes:
-        lost: Its frozen, burnt and returned pay, as far as it has any.
+        lost: Its pay by the state "frozen", "burnt" or "returned". A state without pay is left out.
     """
 
     number: int
@@ -96,7 +96,7 @@ class AccountView:
         late_pay: Why held pay in one of `jobs` is late, by the job's number.
         balance: The amount that it can withdraw from the vault now.
         refunded: The refunds of all jobs that it has submitted.
-        withdrawn: Its earnings and refunds, less `balance`.
+        withdrawn: Its earnings and refunds, less `balance`. It is an estimate, because the index has no withdrawals.
         recipient: The address to which the vault sends its withdrawals.
         wallet: Its own tokens, outside the contracts.
         stake: All its bonded stake, which includes `reserved_stake`.
@@ -107,7 +107,7 @@ class AccountView:
         events: The newest transactions that concern it in `jobs`, each with the number of its job.
         daily_earnings: Pairs of a day, counted from 1970 in UTC, and an approximate amount in `symbol`, for a plot.
         jobs: Its newest jobs.
-        submitted: Those of them that it has paid for.
+        submitted: The jobs among `jobs` that it has submitted.
         names: The display names from the machines' listings, by account.
     """
 

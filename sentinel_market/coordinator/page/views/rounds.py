@@ -154,7 +154,7 @@ def describe_events(events: Sequence[Event], rounds: Sequence[ExplainedRound], c
         text = describe_event(
             event.kind, event.account, amount=event.amount, reason=reason, slot=event.slot, steps=event.steps
         )
-        if event.kind.startswith("pay_") and not event.amount:  # A slash has returned the pay before.
+        if event.kind.startswith("pay_") and not event.amount:  # A slash left no pay to move, so omit the amount.
             text = re.sub(", so .*", ".", text)
         transaction = build_transaction_view(event.transaction, chain_id)
         views.append(
