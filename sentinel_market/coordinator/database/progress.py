@@ -118,6 +118,13 @@ class ProgressRepository(Repository):
         """Return all rulings in a job's feed."""
         return [RulingMessage.model_validate_json(row.text) for row in self._list_messages(job_id, ["ruling"], None)]
 
+    def list_judged_jobs(self, account: str) -> set[str]:
+        """Return the jobs whose feed has a ruling of this account."""
+        jobs = select(JOBS.c.job).where(JOBS.c.reported_at.is_not(None))
+        query = select(MESSAGES.c.job, MESSAGES.c.text).where(MESSAGES.c.job.in_(jobs), MESSAGES.c.kind == "ruling")
+        rows = self._engine.fetch(query)
+        return {row.job for row in rows if RulingMessage.model_validate_json(row.text).verifier == account}
+
     def list_reports(self, job_id: str | None = None) -> list[Report]:
         """Return the reports in one job's feed, or in all feeds. Those of a job are oldest first."""
         jobs = select(JOBS.c.job).where(JOBS.c.reported_at.is_not(None))

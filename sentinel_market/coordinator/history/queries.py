@@ -276,10 +276,7 @@ class History:
         has_part_in_slash = INDEX_TOTALS.c.kind.in_(("slashed", "reporter", "countersigner"))
         is_involved = INDEX_JOBS.c.job.in_(totals.where(may_be_accused | has_part_in_slash))
         signed_jobs = {report.job for report in reports if report.reporter == account}
-        for job_id in reported_jobs:
-            if any(ruling.verifier == account for ruling in self._database.progress.list_rulings(job_id)):
-                signed_jobs.add(job_id)
-        has_signed = INDEX_JOBS.c.job.in_(signed_jobs)
+        has_signed = INDEX_JOBS.c.job.in_(signed_jobs | self._database.progress.list_judged_jobs(account))
         query = select(INDEX_JOBS.c.job).where(is_involved | has_signed).order_by(INDEX_JOBS.c.number.desc())
         cases = self._iterate_cases(self._engine.fetch_column(query.limit(limit)))
         return [entry for entry in cases if account in entry.parties][:limit]

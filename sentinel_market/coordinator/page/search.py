@@ -33,13 +33,16 @@ class SearchReader(RunReader):
     """Also searches. It finds the names of only the newest jobs, and the titles of only the newest or listed runs."""
 
     def search(self, query: str) -> SearchView:
-        """Return the pages whose id has the query's digits, or else those whose name contains the query."""
+        """Return the pages whose id has the query's digits, and then those whose name contains the query.
+
+        Both are searched, because a name such as "rtx 4090" looks like the start of an id.
+        """
         text = query.strip().lower()
         numbers = range(self._chain.pools.pool_count(), 0, -1)
         pools = {number for number in (*self._listed, *numbers[:POOLS_PER_PAGE]) if number in numbers}
         digits = _HEX.fullmatch(text.removesuffix("."))
         matches = self._match_id(digits[1], digits[2] or "", pools) if digits else []
-        matches = list(dict.fromkeys(matches or self._match_name(text, pools)))[:_MAX_MATCHES]
+        matches = list(dict.fromkeys(matches + self._match_name(text, pools)))[:_MAX_MATCHES]
         names = self._find_names(match.id for match in matches if match.kind == "account")
         return SearchView(query=query, matches=matches, names=names)
 

@@ -31,13 +31,19 @@ const ROUTES = [
     pattern: /^#\/account\/(0x[0-9a-fA-F]{40})(?:\/pools\/([1-9]\d{0,8}))?$/,
     paths: (address, page = 1) => [`/api/accounts/${address}`, `/api/accounts/${address}/pools?page=${page}`],
     render: renderAccount,
+    optionalPath: 1, // The pools need many calls of the chain, so the coordinator refuses them first when it is busy.
   },
   {
     pattern: /^#\/case\/([0-9a-f]{64}|[1-9]\d{0,14}-[1-9]\d{0,2})$/,
     paths: (id) => [`/api/cases/${id}`],
     render: renderCase,
   },
-  { pattern: /^#\/search\/([^&#]+)$/, paths: (query) => [`/api/search?query=${query}`], render: renderSearch },
+  {
+    pattern: /^#\/search\/([^&#]+)$/,
+    paths: (query) => [`/api/search?query=${query}`],
+    render: renderSearch,
+    isReadOnce: true, // A search scans the coordinator's index.
+  },
 ];
 
 const main = document.querySelector("main");
@@ -112,8 +118,10 @@ function showFailure(error) {
 }
 
 async function refresh(view) {
+  const read = (path, index) =>
+    index === view.route.optionalPath ? fetchJson(path).catch(() => null) : fetchJson(path);
   try {
-    view.responses = await Promise.all(view.paths.map(fetchJson));
+    view.responses = await Promise.all(view.paths.map(read));
     view.readAt = new Date();
   } catch (error) {
     if (view === activeView) showFailure(error);
@@ -149,7 +157,7 @@ async function navigate() {
   if (view !== activeView) return;
   if (place) restorePlace(place);
   else if (part) document.getElementById("worker")?.scrollIntoView({ block: "nearest" });
-  while (view === activeView) {
+  while (view === activeView && !(route.isReadOnce && view.responses)) {
     await new Promise((resolve) => setTimeout(resolve, POLL_MS));
     // A page that nobody sees asks for nothing.
     if (view === activeView && (!document.hidden || !view.responses)) await refresh(view);

@@ -214,7 +214,7 @@ function risksCard(market) {
         "Workers trust the admitted verifiers.",
         `A report signed by ${signers} slashes half of a worker's stake in a job, even if faulty hardware was the cause. A timeout burns the slot's deposit only before its first recorded step.`,
       ),
-      bulletPoint("Random audits can miss a backdoor.", "Auditing every step rules that out, for twice the compute."),
+      bulletPoint("Random replays can miss a backdoor.", "Replaying every step rules that out, for twice the compute."),
     ),
   );
 }

@@ -118,8 +118,9 @@ class Backer {
     await this.#requireSameWallet();
     this.balance = await this.#token.balanceOf(this.account);
     this.pledged = await this.#pool.getPledge(this.account);
-    // The call reverts while the refunds are closed.
-    this.refundable = this.pledged.amount > 0n ? await this.#pool.refund.staticCall().catch(() => 0n) : 0n;
+    // The call reverts while the refunds are closed. An error without revert data is the node's, and changes nothing.
+    const afterError = (error) => (error.data ? 0n : (this.refundable ?? 0n));
+    this.refundable = this.pledged.amount > 0n ? await this.#pool.refund.staticCall().catch(afterError) : 0n;
   }
 
   async useFaucet() {

@@ -202,6 +202,12 @@ const actions = {
     assert.doesNotMatch(await page.innerText("body"), /undefined|null|NaN|\[object/);
   },
 
+  /** Let all requests whose address has this text fail, or none if it is null. */
+  async failRequests(text) {
+    await page.unrouteAll();
+    if (text) await page.route((url) => url.href.includes(text), (route) => route.abort());
+  },
+
   /** The browser itself logs each request that fails. */
   ignoreFailedRequests() {
     problems = problems.filter((problem) => !problem.startsWith("Failed to load resource"));

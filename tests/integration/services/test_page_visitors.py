@@ -254,6 +254,24 @@ def test_each_party_finds_its_money(browser: Browser, past: Past) -> None:
     browser.run("assertNoText", "Pool 3")
 
 
+def test_an_account_is_shown_while_its_pools_cannot_be_loaded(browser: Browser, past: Past) -> None:
+    browser.run("failRequests", "/pools")
+    visit(browser, past, f"account/{past.parties.outsider.account}", "In its wallet", "pools of this account cannot be")
+    browser.run("assertNoText", "has not taken part")
+    browser.run("failRequests", None)
+    browser.run("waitForText", "Pool 3 Funding\tOrganizer")
+    browser.run("ignoreFailedRequests")
+
+
+def test_a_name_that_looks_like_an_id_is_found_too(browser: Browser, past: Past) -> None:
+    worker, name = past.parties.workers[2], f"rig {past.case_id[:4]}"
+    with connect(worker) as client:
+        client.put_listing(make_listing(worker.account).model_copy(update={"name": name}))
+    visit(browser, past, "job/1", "Event log")
+    browser.run("search", name)
+    browser.run("waitForText", "Matches", past.case_id[:8], worker.account[:6])
+
+
 def test_the_search_takes_what_the_product_prints(browser: Browser, past: Past) -> None:
     worker, organizer = past.parties.workers[0].account, past.parties.outsider.account
     url = f"{past.shared.url}/api/cases/{past.case_id}"
