@@ -166,13 +166,15 @@ async function navigate() {
 
 async function copyToClipboard(button) {
   const code = button.previousElementSibling;
+  let outcome = "Copied";
   try {
     await navigator.clipboard.writeText(code.textContent);
-    patch(button, "Copied");
   } catch {
     getSelection().selectAllChildren(code); // Without HTTPS a page may not use the clipboard.
-    patch(button, "Selected");
+    outcome = "Selected";
   }
+  patch(button, outcome);
+  button.ariaLabel = button.ariaLabel.replace(/^\w+/, outcome); // A screen reader must say what the button shows.
 }
 
 function choose({ name, value }) {
