@@ -34,6 +34,7 @@ from sentinel_market.utils.errors import MalformedError
 MAX_CURVE_UPDATES: Final = 4096
 _MAX_ROUND_MESSAGES: Final = 200
 _MAX_ROUND_BYTES: Final = 2 << 20
+_REPORTED_JOBS: Final = select(JOBS.c.job).where(JOBS.c.reported_at.is_not(None))
 
 
 class ProgressRepository(Repository):
@@ -120,16 +121,13 @@ class ProgressRepository(Repository):
 
     def list_judged_jobs(self, account: str) -> set[str]:
         """Return the jobs whose feed has a ruling of this account."""
-        jobs = select(JOBS.c.job).where(JOBS.c.reported_at.is_not(None))
-        query = select(MESSAGES.c.job, MESSAGES.c.text).where(MESSAGES.c.job.in_(jobs), MESSAGES.c.kind == "ruling")
-        rows = self._engine.fetch(query)
+        query = select(MESSAGES.c.job, MESSAGES.c.text).filter_by(kind="ruling")
+        rows = self._engine.fetch(query.where(MESSAGES.c.job.in_(_REPORTED_JOBS)))
         return {row.job for row in rows if RulingMessage.model_validate_json(row.text).verifier == account}
 
     def list_reports(self, job_id: str | None = None) -> list[Report]:
         """Return the reports in one job's feed, or in all feeds. Those of a job are oldest first."""
-        jobs = select(JOBS.c.job).where(JOBS.c.reported_at.is_not(None))
-        if job_id is not None:
-            jobs = jobs.filter_by(job=job_id)
+        jobs = _REPORTED_JOBS if job_id is None else _REPORTED_JOBS.filter_by(job=job_id)
         query = select(MESSAGES.c.text).where(MESSAGES.c.job.in_(jobs), MESSAGES.c.kind == "report")
         texts = self._engine.fetch_column(query.order_by(MESSAGES.c.position + 0))
         return [ReportMessage.model_validate_json(text).report for text in texts]

@@ -8,7 +8,7 @@ import math
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Final
 
 from fastapi import HTTPException
@@ -134,7 +134,7 @@ class ViewReader(ABC):
             audits=self._audits.jobs.get(job.number),
             events=events,
             accounts=accounts,
-            read_totals=partial(self._history.get_account, job_id=job.id),
+            read_totals=cache(partial(self._history.get_account, job_id=job.id)),
             names=self._find_names(parties),
         )
         return build_job_view(
@@ -157,8 +157,8 @@ class ViewReader(ABC):
             job = chain.market.get_job(position.job, block=block)
             reservations.append(build_reservation_view(job, position))
         account_jobs = history.list_account_jobs(address, limit=_MAX_ROWS)
-        holding = [row.job for row in account_jobs if row.unreleased.get("held")]
-        reasons = {job.number: self._explain_late_pay(job, address) for job in holding}
+        jobs_with_held_pay = [row.job for row in account_jobs if row.unreleased.get("held")]
+        reasons = {job.number: self._explain_late_pay(job, address) for job in jobs_with_held_pay}
         pay = {state: PayView(amount=show_amount(amount), steps=steps) for state, (amount, steps) in totals.pay.items()}
         numbers = {row.job.id: row.job.number for row in account_jobs}
         events = history.list_account_events(address, list(numbers), limit=_MAX_ROWS)
