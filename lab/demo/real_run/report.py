@@ -10,6 +10,7 @@ from pydantic import BaseModel, ValidationError
 
 import sentinel_market
 from lab.demo.real_run.baselines import BATCH_SIZES, train_baselines
+from lab.demo.real_run.cards import compute_share_in_use
 from lab.demo.real_run.figure import draw_figure
 from lab.demo.real_run.inputs import BATCH_SIZE, SEQ_LEN, VALIDATION
 from lab.demo.real_run.summary import SUMMARY_FILE, FinalSummary, JobSummary, Summary
@@ -65,7 +66,8 @@ def write_report(folder: Path, summary: FinalSummary) -> str:
         paragraphs.append(_describe_model(folder, name, curves[name]))
     write_atomically(folder / "real-run.svg", draw_figure(curves, job.rounds, summary.events, cheat=summary.cheat))
 
-    paragraphs += [_describe_job(job), _describe_traffic(summary), _describe_bill(summary, job), money.describe()]
+    paragraphs += [_describe_job(job), _describe_cards(summary), _describe_traffic(summary)]
+    paragraphs += [_describe_bill(summary), money.describe()]
     report = "\n\n".join(paragraphs)
     write_atomically(folder / "report.txt", report + "\n")
     return report
@@ -111,9 +113,20 @@ def _describe_traffic(summary: Summary) -> str:
     return f"{table}\n{summary.num_cuts} connections were cut."
 
 
-def _describe_bill(summary: Summary, job: JobSummary) -> str:
-    rows = [(part, show_amount(quoted), show_amount(job.cost[part])) for part, quoted in summary.quoted_cost.items()]
-    accepted_at = max(event.time for event in summary.events if event.steps == 0)
-    trained_at = min(event.time for event in summary.events if event.steps == job.recorded_steps)
-    rows.append(("minutes", f"{summary.quoted_seconds / 60:.0f}", f"{(trained_at - accepted_at) / 60:.0f}"))
-    return format_table(("", "QUOTE", "BILL"), rows)
+def _describe_cards(summary: FinalSummary) -> str:
+    seconds = summary.training_seconds
+    rows = []
+    for name, slowdown in summary.slowdowns.items():
+        rows.append((name, f"{1 / slowdown:.0%}", f"{summary.busy_seconds[name] / seconds:.0%}"))
+    table = format_table(("WORKER", "SPEED", "TIME IN WHICH IT COMPUTES"), rows)
+    share = compute_share_in_use(summary.busy_seconds, summary.slowdowns, seconds)
+    return f"{table}\nThe job has used {share:.0%} of the cards' capacity."
+
+
+def _describe_bill(summary: FinalSummary) -> str:
+    bill = summary.job.cost
+    rows = [(part, show_amount(quoted), show_amount(bill[part])) for part, quoted in summary.quoted_cost.items()]
+    rows.append(("minutes", f"{summary.quoted_seconds / 60:.0f}", f"{summary.training_seconds / 60:.0f}"))
+    table = format_table(("", "QUOTE", "BILL"), rows)
+    gas, earned = show_amount(summary.gas_cost), show_amount(summary.money.verifier_pay - summary.gas_cost)
+    return f"{table}\nBy its transactions' receipts, the verifier has spent {gas} on gas, and earned {earned} net."

@@ -18,6 +18,7 @@ from lab.demo.open_run.cast import BACKERS, ORGANIZER, POOL
 from lab.demo.open_run.money import read_money
 from lab.demo.open_run.people import People
 from lab.demo.open_run.run import Tell, fund_pool, refund_backers
+from lab.demo.real_run.cards import BUSY_FILE, SLOWDOWNS
 from lab.demo.real_run.inputs import (
     BATCH_SIZE,
     REPLICAS,
@@ -27,7 +28,7 @@ from lab.demo.real_run.inputs import (
     write_inputs,
 )
 from lab.demo.real_run.report import PIPELINES, take_screenshot
-from lab.demo.real_run.summary import SUMMARY_FILE, Event, Summary, count_traffic, read_job
+from lab.demo.real_run.summary import SUMMARY_FILE, Event, Summary, count_traffic, read_gas_cost, read_job
 from lab.demo.run import make_run_folder
 from sentinel_market.network.join import parse_join_line
 from sentinel_market.protocol.market import LeaseId
@@ -153,9 +154,10 @@ class RealRun:
         self._network.start_verifiers()
         self._wait(lambda: people.count_listings() == _NUM_VERIFIERS, "the verifiers")
         # A worker measures its machine and its link when it joins, so the workers come one by one.
-        for number, name in enumerate(_FIRST_WORKERS, start=1):
-            self._join(name)
-            self._wait(partial(self._are_online, _NUM_VERIFIERS + number), f"the listing of {name}")
+        for name, slowdown in zip(_FIRST_WORKERS, SLOWDOWNS, strict=True):
+            num_listings = people.count_listings()
+            self._join(name, slowdown)
+            self._wait(partial(self._are_online, num_listings + 1), f"the listing of {name}")
 
         arguments = [*list_tune_arguments(self._folder), *_POOL_OPTIONS, f"--tokens={tokens}"]
         arguments += [f"--network={people.join_line}", f"--out={self._folder / 'out'}"]
@@ -200,7 +202,7 @@ class RealRun:
         if lease not in history.slashes:
             raise FatalError(f"the job has ended before {cheat} was slashed; see {self._folder / 'logs'}")
         self._tell(f"{cheat} is slashed and banned.", label="The cheat is slashed")
-        self._join(_NEWCOMER)
+        self._join(_NEWCOMER, self._summary.slowdowns[cheat])
 
     def _crash(self, history: JobHistory) -> None:
         """Kill a worker of the last stage while it computes, and start that worker again."""
@@ -231,16 +233,22 @@ class RealRun:
         self._run(backer, "model", "verify", self._folder / PIPELINES, "--chain")
         self._tell(f"{backer} pulls the model, and verifies it against the chain.")
         self._summary.job = read_job(history, self._get_names())
+        self._summary.gas_cost = read_gas_cost(self._network, history.job.terms.verifier)
+        for name in self._summary.slowdowns:
+            file = people.get_home(name) / BUSY_FILE
+            file.touch()  # The newcomer may have come too late for a round.
+            self._summary.busy_seconds[name] = sum(map(float, file.read_text().split()))
         self._save()
         self._summary.money = read_money(people, list(self._links), refund_backers(people, self._tell))
         self._save()
         take_screenshot(self._folder, self._summary.page_url)
 
-    def _join(self, name: str) -> None:
+    def _join(self, name: str, slowdown: int) -> None:
         line = f"{self._links[name].url}#{parse_join_line(self._people.join_line).digest}"
-        command = ["lab.demo.real_run.machine", "join", line, f"--name={name}", "--device=cpu", "--yes"]
+        command = ["lab.demo.real_run.machine", str(slowdown), "join", line, f"--name={name}", "--device=cpu", "--yes"]
         self._network.start_stranger(name, command, num_peers=_NUM_WORKERS)
-        self._tell(f"{name} joins.")
+        self._summary.slowdowns[name] = slowdown
+        self._tell(f"{name} joins, with {1 / slowdown:.0%} of this CPU's speed.")
 
     def _run(self, name: str, *words: object) -> None:
         self._people.start(name, *words)

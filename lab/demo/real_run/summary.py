@@ -2,18 +2,22 @@
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from typing import Final
+from typing import Final, cast
 
+from hexbytes import HexBytes
 from pydantic import BaseModel
+from web3 import Web3
 
 from lab.demo.open_run.money import Money
 from lab.demo.real_run.inputs import STAGES, STEP_TOKENS
 from lab.demo.summary import Amount
+from sentinel_market.protocol.costs.fees import divide_up
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import RoundMessage
 from sentinel_market.submitter.following.history import JobHistory, read_pages
 from sentinel_market.submitter.results.cost import read_cost
 from testbed.cutting_proxy import Exchange
+from testbed.network import LabNetwork
 
 SUMMARY_FILE: Final = "summary.json"
 
@@ -88,6 +92,9 @@ class Summary(BaseModel):
     Attributes:
         cheat: The worker that was told to lie.
         honest_steps: The job's steps at the end of the cheat's last honest round.
+        slowdowns: How many times as long each worker computes as this CPU.
+        busy_seconds: The time in which each worker has computed for the job, at its own speed.
+        gas_cost: The measured gas of the verifier's calls of the market, at the price in the network's manifest.
         sent_bytes, received_bytes: The traffic of all workers by its kind, with the HTTP headers and all repeats.
         job: None until the job is settled.
         money: None until the backers are refunded.
@@ -96,6 +103,9 @@ class Summary(BaseModel):
     page_url: str = ""
     cheat: str = ""
     honest_steps: int = 0
+    slowdowns: dict[str, int] = {}
+    busy_seconds: dict[str, float] = {}
+    gas_cost: Amount = 0
     quoted_cost: dict[str, Amount] = {}
     quoted_seconds: int = 0
     sent_bytes: dict[str, int] = {}
@@ -112,6 +122,13 @@ class FinalSummary(Summary):
     job: JobSummary
     money: Money
 
+    @property
+    def training_seconds(self) -> int:
+        """The time from the job's acceptance to the record of its last step."""
+        accepted_at = max(event.time for event in self.events if event.steps == 0)
+        trained_at = min(event.time for event in self.events if event.steps == self.job.recorded_steps)
+        return trained_at - accepted_at
+
 
 def count_traffic(exchanges: Iterable[Exchange]) -> tuple[Counter[str], Counter[str]]:
     """Return the bytes that the clients have sent, and those that they have received, by their kind."""
@@ -127,6 +144,19 @@ def count_traffic(exchanges: Iterable[Exchange]) -> tuple[Counter[str], Counter[
         sent[kind] += exchange.sent
         received[kind] += exchange.received
     return sent, received
+
+
+def read_gas_cost(network: LabNetwork, verifier: str) -> int:
+    """Return the price in base units of the gas that a verifier's calls of the market have used, by their receipts."""
+    hot_key = next(identity.hot for identity in network.identities.values() if identity.account == verifier)
+    eth = Web3(Web3.HTTPProvider(network.network.rpc[0])).eth  # The product's client drops most fields.
+    gas = 0
+    for number in range(eth.block_number + 1):
+        for transaction in eth.get_block(number)["transactions"]:
+            receipt = eth.get_transaction_receipt(cast(HexBytes, transaction))
+            if receipt["from"] == hot_key and receipt["to"] == network.network.contracts["Market"]:
+                gas += receipt["gasUsed"]
+    return divide_up(gas * network.network.gas_price, 1_000_000)
 
 
 def read_job(history: JobHistory, names: Mapping[str, str]) -> JobSummary:

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from lab.demo.open_run.money import BackerSummary, Money
+from lab.demo.real_run.cards import SLOWDOWNS, compute_share_in_use
 from lab.demo.real_run.figure import draw_figure
 from lab.demo.real_run.inputs import TRAIN, VALIDATION, write_inputs
 from lab.demo.real_run.summary import FinalSummary, JobSummary, Round, count_traffic, find_failures
@@ -55,6 +56,13 @@ def test_each_fault_of_a_job_fails_the_run(change: dict[str, Any]) -> None:
 def test_the_money_must_add_up_to_the_base_unit(change: dict[str, int]) -> None:
     assert not find_failures(SUMMARY)
     assert find_failures(SUMMARY.model_copy(update={"money": MONEY.model_copy(update=change)}))
+
+
+def test_a_fast_card_counts_for_more_in_the_share_in_use() -> None:
+    slowdowns = {f"worker-{number}": slowdown for number, slowdown in enumerate(SLOWDOWNS)}
+    assert compute_share_in_use(dict.fromkeys(slowdowns, 30), slowdowns, 60) == pytest.approx(0.5)
+    fast, slow = (compute_share_in_use({name: 60}, slowdowns, 60) for name in ("worker-0", "worker-1"))
+    assert fast == pytest.approx(4 * slow)
 
 
 def test_the_traffic_is_split_by_its_kind() -> None:
