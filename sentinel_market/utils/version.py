@@ -2,7 +2,7 @@
 
 from typing import Final
 
-__version__ = "0.30.0"
+__version__ = "0.31.0"
 """The program's version. Every release raises it."""
 PROTOCOL_VERSION: Final = 43
 """Raise this whenever a signed message, the job file, the merge, the evidence or the coordinator's API changes.
