@@ -221,6 +221,8 @@ class RelayLink(PipelineLink):
         self._cursor = cursor
         self._check = check
         self._wait = wait
+        # A future keeps its callbacks. A method would close a cycle, in which the step's codes await the collector.
+        self._wake: Callable[[object], None] = lambda _: session.wake()
         self._warnings = WarningLog(log)
         self._closed = threading.Event()
         self._decoder = ThreadPoolExecutor(1, "decode")
@@ -304,9 +306,6 @@ class RelayLink(PipelineLink):
     def _list_keys(self, stage: int, direction: Direction) -> list[TensorKey]:
         indices = range(len(self._batch.microbatches))
         return [TensorKey(self._run, self._cursor, stage, direction, index) for index in indices]
-
-    def _wake(self, _: object) -> None:
-        self._session.wake()
 
     def _find_codes(self, direction: Direction, index: int) -> Tensor | None:
         future = self._received[direction, index]

@@ -1,6 +1,8 @@
 """The first stage of a pipeline, beside a scripted last stage and a verifier's loop."""
 
+import gc
 import time
+import weakref
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -110,6 +112,22 @@ def test_its_steps_pass_the_replay_of_the_whole_replica(
 
     assert_released(job, STEPS)
     assert not job.messages(StopMessage)
+
+
+def test_it_frees_the_tensors_of_each_step_without_the_garbage_collector(
+    small_lora: ModelSection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
+    """A step's codes can take gigabytes, and the collector counts only objects."""
+    links = []
+    enter = RelayLink.__enter__
+    monkeypatch.setattr(RelayLink, "__enter__", lambda link: links.append(weakref.ref(link)) or enter(link))
+    job = start(small_lora, tmp_path)
+    holder = hold(job)
+    gc.disable()
+    request.addfinalizer(gc.enable)
+    holder.train(LastStage(job).move, make_member(holder))
+
+    assert [link() for link in links] == [None] * STEPS
 
 
 def test_it_states_no_progress_because_the_verifier_follows_its_signed_steps(
