@@ -30,6 +30,7 @@ from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.version import NUMERICS_VERSION, __version__
 from tests.support.checkpoints import decode_checkpoints
 from tests.support.command_line import CommandLine
+from tests.support.stored import list_archives, soak_later_releases
 from tests.unit.submitter.support import write_rows
 
 ROOT = Path(__file__).parents[2]
@@ -37,10 +38,7 @@ ROOT = Path(__file__).parents[2]
 RESULTS = [
     "release-0.28.0/result",
     "release-0.29.0/result",
-    "results-0.29.0/adapter",
-    "results-0.29.0/merged",
-    "results-0.30.0/adapter",
-    "results-0.30.0/merged",
+    *(f"{archive}/{folder}" for archive in list_archives("results") for folder in ("adapter", "merged")),
 ]
 REMOVED_OBJECTIVES = ["objectives-0.29.0/dpo", "objectives-0.29.0/grpo", "objectives-0.29.0/grpo-merged"]
 PINS = {
@@ -105,7 +103,7 @@ def plan(model: str | Path, **options: Any) -> LocalPlan:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", RESULTS)
+@pytest.mark.parametrize("name", soak_later_releases(RESULTS))
 @pytest.mark.usefixtures("sentinel")
 def test_a_result_matches_its_record_until_the_record_is_changed(name: str) -> None:
     folder = unpack(name)
@@ -122,7 +120,7 @@ def test_a_result_matches_its_record_until_the_record_is_changed(name: str) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [*RESULTS, *REMOVED_OBJECTIVES])
+@pytest.mark.parametrize("name", soak_later_releases([*RESULTS, *REMOVED_OBJECTIVES]))
 def test_a_result_evaluates_generates_and_exports(
     sentinel: CommandLine, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -168,7 +166,7 @@ def test_a_pipeline_of_an_earlier_release_keeps_its_cut(local_steps: int, expect
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name in RESULTS if not name.endswith("adapter")])
+@pytest.mark.parametrize("name", soak_later_releases(name for name in RESULTS if not name.endswith("adapter")))
 @pytest.mark.usefixtures("sentinel")
 def test_a_whole_model_is_the_model_of_a_new_run(name: str) -> None:
     result = sentinel_market.tune(unpack(name), "rows.jsonl", steps=1, validation=0, out="new")

@@ -7,7 +7,7 @@ import pytest
 
 from sentinel_market.train.output.record import read_record
 from tests.support.command_line import CommandLine
-from tests.support.stored import list_archives, read_files, unpack_archive
+from tests.support.stored import list_archives, read_files, soak_later_releases, unpack_archive
 
 
 @pytest.fixture
@@ -22,7 +22,7 @@ def repeat_command(name: str) -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["stopped", "killed", "replicas", "pipeline"])
-@pytest.mark.parametrize("archive", list_archives("runs"))
+@pytest.mark.parametrize("archive", soak_later_releases(list_archives("runs")))
 def test_a_run_resumes_and_ends_as_it_would_have(sentinel: CommandLine, archive: str, name: str) -> None:
     unpack_archive(archive, Path())
     state = json.loads(Path(name, "run-state/state.json").read_text())
