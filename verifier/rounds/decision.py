@@ -63,6 +63,7 @@ class RoundEnd:
         roster: The workers of the next round.
         dropped: The workers to drop, each with the reason.
         faulty: The dropped workers with a false or malformed step, which costs even a paid worker its deposit.
+        postponed: The faulty workers for whose drops this record has no room, each with the reason.
         last: Whether the job ends with this record.
         failure: The reason for an early end, or None.
     """
@@ -71,6 +72,7 @@ class RoundEnd:
     roster: tuple[LeaseId, ...]
     dropped: Mapping[LeaseId, Reason]
     faulty: frozenset[LeaseId]
+    postponed: Mapping[LeaseId, Reason] = field(default_factory=dict)
     last: bool
     failure: Reason | None
 
@@ -146,6 +148,7 @@ def decide_round_end(spec: JobSpec, plan: RoundPlan, job: Job, *, summary: Round
         roster=roster,
         dropped=dropped,
         faulty=frozenset(worker for worker, drop in dropped.items() if drop.cause in _FAULTS),
+        postponed={worker: drop for worker, drop in drops.items() if drop.cause in _FAULTS and worker not in dropped},
         last=last,
         failure=summary.failure,
     )

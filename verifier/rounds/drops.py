@@ -6,6 +6,7 @@ Only this module names the workers to drop. The others supply the facts:
 |---|---|
 | a false or malformed update | `tracker`, or after the record, `verifier.audits.auditor` |
 | a false qualifying step | `newcomers` |
+| one of these faults, if the previous record had no room for the drop | `decision`, as `RoundEnd.postponed` |
 | ending its pipeline's steps, or withholding its update there | `pipeline` and `tracker`; see `_find_pipeline_drops` |
 | three strikes of the EMA check | `pipeline`, as one of a watch's `offences` |
 | adding too little, or staying although it was asked to leave | `protocol.laggards` |
@@ -91,6 +92,7 @@ class DropCheck:
 
         for worker in self._state.newcomers.list_refused(snapshot):
             drops[worker] = Reason(cause=Cause.QUALIFYING_STEP)
+        drops.update(self._state.postponed_drops.get(snapshot.plan.parent, {}))
         return drops | caught
 
     def find_caught(self) -> dict[LeaseId, Reason]:

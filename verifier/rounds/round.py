@@ -514,6 +514,8 @@ class Round:
         self.record = record
         self._was_closed = is_closed
         self._state.times = self._crowd.list_times()
+        if end.postponed:
+            self._state.postponed_drops[record.digest()] = end.postponed
         ema_checks.merged = [tracker.members for tracker in paid if tracker.replica not in message.left_out]
 
 

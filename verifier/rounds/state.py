@@ -1,9 +1,10 @@
 """What a verifier keeps from one round of a job to the next."""
 
+from collections.abc import Mapping
 from dataclasses import replace
 
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import Finding
+from sentinel_market.protocol.messages import Finding, Reason
 from verifier.audits.auditor import Auditor
 from verifier.audits.ema import EmaChecks
 from verifier.audits.merges import MergeLog
@@ -30,6 +31,8 @@ class VerifierState:
         follower: Runs the replays before each record, which `--audit sample` seldom requests.
         auditor: Decides the held pay, in the job's mode of audit.
         times: The speeds of a pipeline job's workers, up to the newest record.
+        postponed_drops: The faulty drops that a record has left to the next, by the record's digest. So they count only
+            while that record is the newest on the chain.
     """
 
     def __init__(self, context: JobContext) -> None:
@@ -63,6 +66,7 @@ class VerifierState:
                 is_reserved=self.follower.needs,
             )
         self.times: dict[LeaseId, WorkerTimes] = {}
+        self.postponed_drops: dict[str, Mapping[LeaseId, Reason]] = {}
         # The clocks wait for messages, and one update covers all its local steps.
         timeouts = replace(session.spec.rounds, step_seconds=session.spec.update_seconds)
         participant = session.participant
