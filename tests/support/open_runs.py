@@ -1,5 +1,7 @@
 """Pools on a real chain, without any training."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
@@ -7,6 +9,7 @@ from sentinel_market.network.chain.structs import encode_terms
 from sentinel_market.protocol.job import JobSpec, TokenizerSection
 from sentinel_market.protocol.pool import Proposal
 from testbed.jobs_on_chain import make_terms
+from testbed.local_chain import LocalChain
 from testbed.localnet import Party, TestNetwork
 from testbed.small_job import make_spec
 
@@ -37,3 +40,13 @@ def open_pool(
 def pledge(backer: Party, number: int, amount: int) -> None:
     pools = backer.cold_chain.pools
     pools.pledge(pools.get_pool(number), amount)
+
+
+@contextmanager
+def mining_only_on_transactions(node: LocalChain) -> Iterator[None]:
+    """Within the block, a pool's opening gets only the confirmations that the test mines."""
+    node.rpc("evm_setIntervalMining", 0)
+    try:
+        yield
+    finally:
+        node.rpc("evm_setIntervalMining", 1000)

@@ -32,6 +32,8 @@ class PoolReview:
         proposal: The organizer's own words, which nobody has checked.
         prices: Each part of the budget beside the network's price. It is empty if no verifier is online.
         can_slash: Whether the network slashes in all compute classes of the job.
+        missing_confirmations: The blocks that the pool's opening still needed when it was read. Until they exist, a
+            reorganization can give the pool's number and address to another pool.
     """
 
     pool: Pool
@@ -39,6 +41,7 @@ class PoolReview:
     proposal: Proposal
     prices: tuple[PriceComparison, ...]
     can_slash: bool
+    missing_confirmations: int = 0
 
     @property
     def warnings(self) -> list[str]:
@@ -114,11 +117,17 @@ class PoolReview:
                 f"nothing was pledged to pool {pool.number}. {' '.join(self.warnings)} To pledge anyway, add "
                 "--allow-high-prices (in Python, allow_high_prices=True)"
             )
+        if self.missing_confirmations:
+            raise ConfigError(
+                f"nothing was pledged, because the opening of pool {pool.number} is not confirmed yet; "
+                f"try again after {format_count(self.missing_confirmations, 'more block')}"
+            )
         return min(amount, pool.missing)
 
 
 def review_pool(chain: ChainClient, number: int) -> PoolReview:
     """Read a pool, and compare its prices with the network's. Raises ConfigError if it is unknown or invalid."""
+    confirmed_block = chain.confirmed_block()  # A later read could confirm a pool that has replaced this one.
     pool = chain.pools.get_pool(number)
     network = chain.network
     spec, proposal = chain.pools.read_proposal(pool)
@@ -126,7 +135,14 @@ def review_pool(chain: ChainClient, number: int) -> PoolReview:
         listings = coordinator.get_listings()
     prices = compare_prices(pool, spec, listings, gas_price=network.gas_price, storage_price=network.storage_price)
     can_slash = all(map(network.slashes_in, spec.classes))
-    return PoolReview(pool=pool, spec=spec, proposal=proposal, prices=tuple(prices), can_slash=can_slash)
+    return PoolReview(
+        pool=pool,
+        spec=spec,
+        proposal=proposal,
+        prices=tuple(prices),
+        can_slash=can_slash,
+        missing_confirmations=max(0, pool.opened_block - confirmed_block),
+    )
 
 
 def close_if_stalled(sender: ChainClient, pool: Pool) -> str:

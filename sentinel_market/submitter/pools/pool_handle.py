@@ -77,7 +77,8 @@ class PoolHandle:
             What was pledged, in base units.
 
         Raises:
-            ConfigError: The pool is unknown, full, closed or overpriced, or the amount is wrong. Nothing was sent.
+            ConfigError: The pool is unknown, not yet confirmed, full, closed or overpriced, or the amount is wrong.
+                Nothing was sent.
         """
         review = self.review()
         try:

@@ -38,6 +38,7 @@ from sentinel_market.utils.settings import load_settings
 from testbed.jobs_on_chain import accept_job, close_round, make_report, slash
 from testbed.localnet import UNIT, Party
 from tests.integration.submitter.test_client import FUNDS, Submitter, sam, sentinel  # noqa: F401
+from tests.support.open_runs import mining_only_on_transactions
 
 pytestmark = pytest.mark.chain
 DAY = 86_400
@@ -170,6 +171,31 @@ def test_a_pledge_that_cannot_succeed_sends_no_transaction(organizer: Submitter)
             with Client() as backer, pytest.raises(ConfigError, match=reason):
                 backer.pool(int(number)).pledge(amount, allow_high_prices=True)
         assert chain.reader.w3.eth.get_transaction_count(account) == 0  # type: ignore[arg-type]
+
+
+def test_a_pool_takes_no_pledge_until_its_opening_is_confirmed(
+    organizer: Submitter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = organizer.market.net.chain
+    quote, second = (organizer.quote(Options(**OPEN, name=name)) for name in ("first", "second"))
+    with as_backer(organizer) as account, mining_only_on_transactions(node):
+        organizer.client.open_pool(quote)
+        monkeypatch.setenv("SENTINEL_CONFIRMATIONS", "2")
+        assert "Sums" in sentinel("job", "pledge", "1")
+        assert "2 more blocks" in words(sentinel("job", "pledge", "1", "1", "--yes", code=2))
+        node.rpc("evm_mine")
+        with Client() as client:
+            with pytest.raises(ConfigError, match=r"1 more block\b"):
+                client.pool(1).pledge("1")
+            assert organizer.market.chain.reader.w3.eth.get_transaction_count(account) == 0  # type: ignore[arg-type]
+            node.rpc("evm_mine")
+            assert client.pool(1).review().check_pledge(UNIT) > 0
+
+        # Without confirmations, the newest block is final, so a pledge needs no further block.
+        monkeypatch.setenv("SENTINEL_CONFIRMATIONS", "0")
+        organizer.client.open_pool(second)
+        sentinel("job", "pledge", "2", "1", "--yes")
+    assert (read_pool(organizer, 1).num_backers, read_pool(organizer, 2).num_backers) == (0, 1)
 
 
 def test_high_prices_and_fees_are_named_and_get_a_pledge_only_by_name(organizer: Submitter) -> None:
