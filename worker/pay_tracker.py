@@ -178,12 +178,15 @@ class PayTracker:
                 self._chain.waiting_at_most(PAY_RETRY_SECONDS),
             ):
                 self._hourly_pay = read_hourly_pay(self._chain, snapshot.job, self._worker)
+        rate = ""
+        if self._hourly_pay is not None:
+            rate = f" Held and released pay comes to {show_amount(self._hourly_pay)} an hour."
         log.info(
             "Job %d: %s recorded and %s pending.%s",
             snapshot.job.number,
             show_amount(self._price * self._paid_steps),
             show_amount(self._price * self._num_unrecorded),
-            "" if self._hourly_pay is None else f" The records have paid {show_amount(self._hourly_pay)} an hour.",
+            rate,
         )
 
     def _require_min_pay(self) -> None:

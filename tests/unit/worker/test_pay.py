@@ -164,7 +164,7 @@ def test_the_hourly_pay_counts_every_wait_and_no_unpaid_step(
     leaves(holder)
 
     assert f"{show_amount(2 * PRICE)} recorded and {show_amount(PRICE)} pending" in caplog.text
-    assert f"{show_amount(30 * PRICE)} an hour." in caplog.text
+    assert f"Held and released pay comes to {show_amount(30 * PRICE)} an hour." in caplog.text
     assert "3 steps went unpaid, because its replica missed" in caplog.text
     assert caplog.text.count("unpaid") == 1
 
