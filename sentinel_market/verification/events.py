@@ -16,9 +16,9 @@ _SENTENCES: Final[dict[str, str]] = {
     "accepted": "The verifier accepted the job",
     "claimed": "Worker {account} claimed slot {slot}",
     "round": "The round up to step {steps:,} was recorded, with {amount} for its workers",
-    "pay_passed": "The work of worker {account} passed its audit, so {amount} was released",
-    "pay_failed": "An update of worker {account} failed its replay, so {amount} was frozen",
-    "pay_spoiled": "An update of worker {account} did not arrive or could not be confirmed, so {amount} was burnt",
+    "pay_passed": "The work of worker {account} passed its audit",
+    "pay_failed": "An update of worker {account} failed its replay",
+    "pay_spoiled": "An update of worker {account} did not arrive or could not be confirmed",
     "pay_damaged": "The verifier found that true steps no longer train the model",
     "pay_returned": "The network's owner returned {amount} of worker {account} to the submitter",
     "pay_granted": "The network's owner released {amount} to worker {account}",
@@ -51,6 +51,13 @@ _SENTENCES: Final[dict[str, str]] = {
     "open": "A report against worker {worker} awaits a judge's replay",
     "transaction": "The slash is transaction {transaction}",
 }
+_AMOUNT_CLAUSES: Final = {
+    "pay_passed": ", so {amount} was released",
+    "pay_failed": ", so {amount} was frozen",
+    "pay_spoiled": ", so {amount} was burnt",
+    "dropped": ", and lost its deposit of {amount}",
+}
+"""The ends of sentences whose event may move no money. For example, a slash can leave no pay to settle."""
 
 
 def describe_event(kind: str, account: str | None, *, amount: int = 0, reason: str = "", **fields: object) -> str:
@@ -66,8 +73,8 @@ def describe_event(kind: str, account: str | None, *, amount: int = 0, reason: s
     sentence = _SENTENCES[kind].format(account=account, amount=show_amount(amount), **fields)
     if reason:
         sentence += f" ({reason.rstrip('.')})"
-    if kind == "dropped" and amount:
-        sentence += f", and lost its deposit of {show_amount(amount)}"
+    if amount and kind in _AMOUNT_CLAUSES:
+        sentence += _AMOUNT_CLAUSES[kind].format(amount=show_amount(amount))
     return sentence + "."
 
 

@@ -3,7 +3,6 @@
 Audits come from signed proofs, and flags from the rounds' messages. Only a message whose record is on chain counts.
 """
 
-import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
@@ -154,8 +153,6 @@ def describe_events(events: Sequence[Event], rounds: Sequence[ExplainedRound], c
         text = describe_event(
             event.kind, event.account, amount=event.amount, reason=reason, slot=event.slot, steps=event.steps
         )
-        if event.kind.startswith("pay_") and not event.amount:  # A slash left no pay to move, so omit the amount.
-            text = re.sub(", so .*", ".", text)
         transaction = build_transaction_view(event.transaction, chain_id)
         views.append(
             EventView(time=event.time, kind=event.kind, text=text, case_id=event.case, transaction=transaction)
