@@ -338,7 +338,7 @@ def build_job_view(
         tally=progress.audits.tally if progress.audits else None,
         replayed_steps=progress.audits.replayed_steps if progress.audits else None,
         rounds=[] if spec is None else list_rounds(spec, explained, progress.accusations, progress.audits),
-        marks=list_marks(job.terms, spec, explained, progress.accusations),
+        marks=list_marks(spec, explained, progress.accusations),
         events=describe_events(progress.events, explained, chain_id),
         pull_command=f"sentinel job pull {job.number} {summary.name.replace(' ', '-') or 'my-model'}",
         names=progress.names,

@@ -15,6 +15,7 @@ from sentinel_market.protocol.history import AccountHistory, Round
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, LeaseId, Terms
 from sentinel_market.protocol.messages import RoundMessage, collect_drops
+from sentinel_market.protocol.rounds import number_step
 from sentinel_market.protocol.settlement import StepTotals
 from sentinel_market.utils.amounts import show_amount
 
@@ -189,9 +190,7 @@ def _join_curves(parts: Sequence[EmaView]) -> EmaView:
     return replace(parts[-1], points=points, flagged=[point for point in points if point in flagged])
 
 
-def list_marks(
-    terms: Terms, spec: JobSpec | None, rounds: Sequence[ExplainedRound], accusations: Sequence[Accusation]
-) -> LossMarks:
+def list_marks(spec: JobSpec | None, rounds: Sequence[ExplainedRound], accusations: Sequence[Accusation]) -> LossMarks:
     """Return the marks on the loss curve. A drop is at the last step of its round, whose record makes it."""
     flags: set[int] = set()
     drops = set()
@@ -199,8 +198,9 @@ def list_marks(
         message = explained.message
         if message is None:
             continue
-        for replica, cursor in _find_flags(explained.before, message, terms.stages):
-            flags.add(cursor * terms.replicas + replica + 1)  # As in `number_step`, which needs the job file.
+        if spec is not None:
+            for replica, cursor in _find_flags(explained.before, message, spec.parallelism.stages):
+                flags.add(number_step(spec, replica, cursor))
         if message.record.dropped:
             drops.add(explained.after.steps)
     slashes = {accusation.find_step(spec) for accusation in accusations if accusation.status == "slashed"}
