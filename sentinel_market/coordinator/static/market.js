@@ -84,7 +84,6 @@ const ROLES = {
 function joinCard(market, commands, { role = "earn" }) {
   const labels = Object.entries(ROLES).map(([value, { label }]) => [value, label]);
   const install = `python3.14 -m venv ~/sentinel-env && ${ACTIVATE} && ${commands.install}`;
-  const start = commands[role].replace("MODEL DATA", "HuggingFaceTB/SmolLM2-135M-Instruct train.jsonl");
   return card(
     "Get started",
     { action: tabs("role", labels, role) },
@@ -92,7 +91,7 @@ function joinCard(market, commands, { role = "earn" }) {
       "ol",
       { class: "commands" },
       commandItem("Install the client", install, INSTALL_HELP),
-      commandItem(ROLES[role].action, start, ROLES[role].help),
+      commandItem(ROLES[role].action, commands[role], ROLES[role].help),
     ),
     note(
       market.has_faucet && `This is a testnet: joining gives you free ${market.symbol}, which has no value. `,

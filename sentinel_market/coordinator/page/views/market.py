@@ -94,6 +94,7 @@ class JoinView:
 
     Attributes:
         line: The join line, quoted for a shell.
+        tune: An example, which trains a small model on the visitor's file `train.jsonl`.
     """
 
     line: str
@@ -153,7 +154,7 @@ def build_join_view(network: Network, release: Release, origin: str) -> JoinView
         install=release.install_line(origin),
         earn=f"sentinel join {line}",
         verify=f"sentinel join {line} --as verifier",
-        tune=f"sentinel tune MODEL DATA --network {line}",
+        tune=f"sentinel tune HuggingFaceTB/SmolLM2-135M-Instruct train.jsonl --network {line}",
     )
 
 
