@@ -6,10 +6,14 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 
 from sentinel_market.submitter.results.receipt import read_receipt
 from sentinel_market.train.output.record import read_record
+from sentinel_market.utils.amounts import show_amount
+from testbed.localnet import UNIT
+from tests.e2e.test_shared_network import wait_until
 from tests.support.command_line import PASSWORD, BackgroundCommand, CommandLine
 from tests.support.shared_network import SharedNetwork, assert_no_verifier_has_crashed
 from tests.support.stored import list_archives, unpack_archive
@@ -116,6 +120,22 @@ def test_a_stored_network_has_all_that_it_had_and_finishes_new_jobs(
         assert after["stake"] == before["stake"]
         assert count_money(after) > count_money(before)
         assert_no_verifier_has_crashed(shared.home)
+
+
+def test_the_page_has_the_withdrawals_that_the_index_of_0_30_lacks(tmp_path: Path) -> None:
+    facts = json.loads((unpack_archive("network-0.30.0", tmp_path) / "facts.json").read_text())
+    (worker,) = facts["worker"]
+    withdrawn = int(worker["wallet"]) + int(worker["stake"]) - 100 * UNIT  # The faucet gave it the rest.
+    assert withdrawn > 0
+
+    with run_stored_network(tmp_path, facts["time"] + 10 * DAY) as shared:
+
+        def is_shown() -> bool:
+            url = f"{shared.url}/api/accounts/{worker['account']}"
+            view = httpx.get(url, verify=False, trust_env=False, timeout=60).json()
+            return view.get("withdrawn") == show_amount(withdrawn)
+
+        wait_until(is_shown)
 
 
 def count_money(status: dict[str, Any]) -> int:

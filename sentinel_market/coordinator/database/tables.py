@@ -175,7 +175,7 @@ INDEX_EVENTS: Final = Table(
     Column("record", String),  # The digest of a `Round`.
     Index("index_events_by_job", "job", "kind", "id"),
 )
-"""The contracts' events. `protocol.history.Event` explains the columns."""
+"""The contracts' events. `protocol.history.Event` explains the columns, and `PAYOUT_LOGS` those without a job."""
 
 INDEX_TOTALS: Final = Table(
     "index_totals",

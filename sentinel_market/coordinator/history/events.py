@@ -24,6 +24,11 @@ JOB_LOGS: Final = {
     "WorkerDropped": ("dropped", "worker", "burnt"),
 }
 """Maps a log's name to (the event's kind, the argument that has the account, the argument that has the amount)."""
+PAYOUT_LOGS: Final = {"Withdrawn": ("withdrawn", "account"), "PledgeRefunded": ("pledge_refunded", "backer")}
+"""The logs of money that leaves the vault or a pool, each with its event's kind and the argument that has the account.
+
+They belong to no job, so their events have the address of the paying contract as their `job`.
+"""
 _PAY_KINDS: Final = (None, "held", "worker", "frozen", "burnt", "returned")
 """The kind of event for each state of pay in `PayMoved`. The first state is that of a step before its record."""
 
@@ -48,7 +53,7 @@ def interpret_logs(
     """Return the events of whole blocks, oldest first.
 
     Args:
-        logs: The logs of jobs, in the order of the chain.
+        logs: The logs of jobs and of payouts, in the order of the chain.
         newest_rounds: The newest round of each of these jobs before the logs. It is updated in place.
         coordinator: The account that gets the coordinator's fees.
         first_id: The id of the first new event.
@@ -56,7 +61,7 @@ def interpret_logs(
     entries: list[Entry] = []
     recorded_pay = _sum_recorded_pay(logs)
     for log, credits in _attach_credits(logs):
-        job_id = log.args["job"].hex()
+        job_id = log.log["address"] if log.name in PAYOUT_LOGS else log.args["job"].hex()
         time = block_times[log.block]
         rows: list[dict[str, Any]]
         if log.name == "RoundClosed":
@@ -70,6 +75,9 @@ def interpret_logs(
             rows = list(_interpret_move(log))
         elif log.name == "StakeSlashed":
             rows = list(_interpret_slash(log, credits))
+        elif log.name in PAYOUT_LOGS:
+            kind, account = PAYOUT_LOGS[log.name]
+            rows = [{"kind": kind, "account": log.args[account], "amount": log.args["amount"]}]
         else:
             rows = [_interpret_job_log(log)]
         if log.name not in ("StakeSlashed", "JobRefunded"):

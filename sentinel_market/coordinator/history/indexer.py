@@ -7,12 +7,16 @@ from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import lru_cache
 from typing import Final
+
+from web3.contract.contract import ContractEvent
 
 from sentinel_market.coordinator.database.engine import DatabaseEngine
 from sentinel_market.coordinator.history.archive import LogArchive
-from sentinel_market.coordinator.history.events import JOB_LOGS, interpret_logs
+from sentinel_market.coordinator.history.events import JOB_LOGS, PAYOUT_LOGS, interpret_logs
 from sentinel_market.coordinator.history.store import IndexStore
+from sentinel_market.network.chain.abis import load_contract
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.logs import ChainEvent, LogRange
 from sentinel_market.network.chain.rpc import PrunedError, RpcError
@@ -26,9 +30,13 @@ MAX_BLOCKS: Final = 10_000
 """One request for logs covers at most this many blocks."""
 _MAX_READS: Final = 50
 """One step reads at most this many block headers, and as many jobs."""
+_MAX_POOLS: Final = 50
+"""Only the refunds of this many newest pools are indexed. Anybody can open a pool, and a filter must name each one."""
 _MIN_STEP_SECONDS: Final = 0.25
 """The shortest time between the starts of two steps, which limits the load on the node during a catch-up."""
-_EVENT_LOGS: Final = frozenset({*JOB_LOGS, "RoundClosed", "PayMoved", "PaySettled", "PayResolved", "StakeSlashed"})
+_EVENT_LOGS: Final = frozenset(
+    {*JOB_LOGS, *PAYOUT_LOGS, "RoundClosed", "PayMoved", "PaySettled", "PayResolved", "StakeSlashed"}
+)
 """The logs that always yield at least one event."""
 
 
@@ -43,6 +51,8 @@ class Indexer:
         self._range = LogRange(MAX_BLOCKS)
         self._earliest_block = chain.network.deployed_block  # It rises if the node has pruned blocks that we lack.
         self._caught_up_hash = ""  # The chain's head when the index last caught up.
+        # A pool's address follows from the factory's nonce, so no reorganization changes the address of a number.
+        self._get_refund_event = lru_cache(_MAX_POOLS)(self._load_refund_event)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="index")
 
     async def run(self, poll_seconds: float) -> None:
@@ -141,7 +151,7 @@ class Indexer:
             last = blocks[_MAX_READS - 1]
             last_hash = chain.block_hash(last)
             self._range.blocks_per_request = min(self._range.blocks_per_request, last - first + 1)
-        # The index has no event for a pool, so an opening that was missed cannot be noticed. Archive its block again.
+        # The index has no event for a pool's opening, so a missed one cannot be noticed. Archive its block again.
         pool_blocks = {entry.block for entry in logs if entry.name == "PoolOpened" and entry.block <= head.block}
         logs = [entry for entry in logs if head.block < entry.block <= last or entry.block in pool_blocks]
         last_time = chain.reader.block_time(last) if last_hash else head.time
@@ -188,11 +198,10 @@ class Indexer:
     def _append(
         self, head: IndexHead, new_head: IndexHead, logs: Sequence[ChainEvent], *, block_times: Mapping[int, int]
     ) -> None:
-        job_logs = [entry for entry in logs if "job" in entry.args]
-        job_ids = {entry.args["job"].hex() for entry in job_logs}
+        job_ids = {entry.args["job"].hex() for entry in logs if "job" in entry.args}
         newest_rounds, next_event_id = self._store.read_newest_rounds(job_ids)
         entries = interpret_logs(
-            job_logs,
+            [entry for entry in logs if "job" in entry.args or entry.name in PAYOUT_LOGS],
             newest_rounds,
             block_times=block_times,
             coordinator=self._chain.deployment.coordinator,
@@ -210,6 +219,8 @@ class Indexer:
     def _fetch_logs(self, first: int, last: int) -> list[ChainEvent]:
         reader = self._chain.reader
         market = reader.get_contract("Market").events
+        vault = reader.get_contract("StakeVault").events
+        newest_pools = range(1, self._chain.pools.pool_count() + 1)[-_MAX_POOLS:]
         events = [
             *(market[name] for name in JOB_LOGS),
             market.RoundClosed,
@@ -217,8 +228,16 @@ class Indexer:
             market.PaySettled,
             market.PayResolved,
             reader.get_contract("Court").events.StakeSlashed,
-            reader.get_contract("StakeVault").events.Credited,
+            vault.Credited,
+            vault.Withdrawn,
             reader.get_contract("VerifierRegistry").events.VerifierRemoved,
             reader.get_contract("PoolFactory").events.PoolOpened,
+            *map(self._get_refund_event, newest_pools),
         ]
         return reader.logs.fetch(events, first_block=first, last_block=last)
+
+    def _load_refund_event(self, number: int) -> ContractEvent:
+        """Return the event of a pool's refunds, and let the reader decode that pool's logs."""
+        address = self._chain.pools.get_pool(number).account
+        self._chain.reader.logs.add_contract("Pool", address)
+        return load_contract("Pool", address).events.PledgeRefunded

@@ -9,7 +9,14 @@ from pydantic import TypeAdapter
 from sqlalchemy import ColumnElement, Row, exists, func, select, union
 
 from sentinel_market.coordinator.database.database import Database
-from sentinel_market.coordinator.database.tables import INDEX_EVENTS, INDEX_JOBS, INDEX_TOTALS, JOBS, LISTINGS
+from sentinel_market.coordinator.database.tables import (
+    ARCHIVED_LOGS,
+    INDEX_EVENTS,
+    INDEX_JOBS,
+    INDEX_TOTALS,
+    JOBS,
+    LISTINGS,
+)
 from sentinel_market.coordinator.history.store import (
     ALL_DAYS,
     ALL_JOBS,
@@ -184,6 +191,22 @@ class History:
     def sum_refunds(self, account: str) -> int:
         """Return the refunds of all jobs that an account has submitted."""
         return sum(map(int, self._engine.fetch_column(select(INDEX_EVENTS.c.amount).where(_is_refund_to(account)))))
+
+    def sum_withdrawals(self, account: str) -> int:
+        """Return the earnings, refunds and stake that an account has withdrawn from the vault."""
+        query = select(INDEX_TOTALS.c.amount).filter_by(account=account, day=ALL_DAYS, job=ALL_JOBS, kind="withdrawn")
+        return sum(map(int, self._engine.fetch_column(query)))
+
+    def lacks_old_withdrawals(self) -> bool:
+        """Return whether the index was kept from release 0.30, which neither indexed withdrawals nor archived logs."""
+        first_job = select(INDEX_EVENTS.c.block).filter_by(kind="posted").order_by(INDEX_EVENTS.c.id).limit(1)
+        archived = select(ARCHIVED_LOGS.c.block).filter_by(deployment=self._deployment)
+        return any(not self._fetch(archived.filter_by(block=block)) for (block,) in self._fetch(first_job))
+
+    def sum_pool_refunds(self, account: str) -> dict[str, int]:
+        """Return what each pool has paid to a backer, by the pool's address. Pledges that it took back count too."""
+        query = select(INDEX_TOTALS).filter_by(account=account, day=ALL_DAYS, kind="pledge_refunded")
+        return {row.job: int(row.amount) for row in self._fetch(query) if row.job != ALL_JOBS}
 
     def list_account_jobs(self, account: str, *, limit: int = 20) -> list[AccountJob]:
         """Return an account's roles, steps and earnings in its newest jobs."""

@@ -178,8 +178,7 @@ class ViewReader(ABC):
             late_pay={number: reason for number, reason in reasons.items() if reason},
             balance=show_amount(account.balance),
             refunded=show_amount(refunds),
-            # The balance can be larger, because the index lags, or because it has stake that has finished unbonding.
-            withdrawn=show_amount(max(0, totals.earned + refunds - account.balance)),
+            withdrawn=self._describe_withdrawals(address, at_least=totals.earned + refunds - account.balance),
             recipient=account.recipient or address,
             wallet=show_amount(chain.token.balance_of(address, block=block)),
             stake=show_amount(account.stake),
@@ -217,6 +216,13 @@ class ViewReader(ABC):
         if number > len(findings):
             raise HTTPException(404, f"job {job_number} has no finding with this number")
         return self._build_case_view(findings[number - 1], job)
+
+    def _describe_withdrawals(self, address: str, *, at_least: int) -> str:
+        """Return the sum of an account's withdrawals, or a lower bound if the node had pruned some of them."""
+        withdrawn = self._history.sum_withdrawals(address)
+        if self._history.lacks_old_withdrawals():
+            return f"At least {show_amount(max(withdrawn, at_least))}"
+        return show_amount(withdrawn)
 
     def _read_training_curve(self, job: Job) -> list[tuple[int, float]]:
         sampled = self._history.sample_rounds(job.id, limit=min(_MAX_POINTS, MAX_CURVE_UPDATES // len(job.slots)))

@@ -149,17 +149,23 @@ class RunReader(ViewReader):
         """
         pools = self._chain.pools
         numbers = range(pools.pool_count(), 0, -1)
+        # The contract forgets a pledge that was taken back, so only the index has it.
+        payouts = self._history.sum_pool_refunds(address)
         rows = []
         for number in numbers[(page - 1) * POOLS_PER_PAGE : page * POOLS_PER_PAGE]:
             pledge = pools.get_pledge(number, address)
-            if pledge.amount or self._read_organizer(number) == address:
-                rows.append(build_pool_row(pools.get_pool(number), pledge, address))
+            pool_address, organizer = self._read_addresses(number)
+            if pledge.amount or pool_address in payouts or organizer == address:
+                paid_out = payouts.get(pool_address, 0)
+                rows.append(build_pool_row(pools.get_pool(number), pledge, address, paid_out=paid_out))
         return AccountPoolsView(pools=rows, page=page, num_pages=max(1, math.ceil(len(numbers) / POOLS_PER_PAGE)))
 
     # The entries expire, because a reorganization of the chain can give a number to another pool.
     @cached(TTLCache(1024, ttl=3600), lock=Lock())
-    def _read_organizer(self, number: int) -> str:
-        return self._chain.pools.get_pool(number).organizer
+    def _read_addresses(self, number: int) -> tuple[str, str]:
+        """Return the addresses of a pool and of its organizer."""
+        pool = self._chain.pools.get_pool(number)
+        return pool.account, pool.organizer
 
     def _has_refunds(self, pool: Pool) -> bool:
         if pool.missing:

@@ -53,7 +53,8 @@ class SearchReader(RunReader):
 
         registry = self._chain.registry
         pattern = f"{start}%{end}"
-        accounts = [registry.owner(), *registry.list_verifiers(), *map(self._read_organizer, pools)]
+        organizers = [organizer for _, organizer in map(self._read_addresses, pools)]
+        accounts = [registry.owner(), *registry.list_verifiers(), *organizers]
         accounts += self._history.find_accounts(f"0x{pattern}", limit=_MAX_MATCHES)
         return [
             *(Match("account", account) for account in accounts if fits(account)),

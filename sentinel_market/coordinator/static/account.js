@@ -107,7 +107,7 @@ function earningsCard({ daily_earnings: days, symbol }) {
 const moneyCard = (account) =>
   card(
     "Money in and out",
-    { hint: "A contract keeps earnings and refunds until they are withdrawn. A worker withdraws between jobs." },
+    { hint: "A contract keeps earnings, refunds and unbonded stake until they are withdrawn. A worker withdraws between jobs." },
     descriptionList([
       ["Earnings", account.earned],
       ["Refunds of its jobs", account.refunded],
@@ -135,8 +135,9 @@ const submittedCard = ({ submitted }) =>
   );
 
 function poolsCard({ address }, { pools, page, num_pages: numPages }) {
-  const roles = (pool) => [pool.is_organizer && "organizer", pool.pledge && "backer"].filter(Boolean).join(", ");
-  const hint = "Pledges and refunds go through the wallet. A pledge that was taken back early is not listed.";
+  const isBacker = (pool) => pool.pledge || pool.taken_back;
+  const roles = (pool) => [pool.is_organizer && "organizer", isBacker(pool) && "backer"].filter(Boolean).join(", ");
+  const hint = "Pledges and refunds go through the wallet. In an old pool, a pledge that was taken back may be missing.";
   return card(
     "Open runs",
     { hint, action: numPages > 1 && pager(`#/account/${address}/pools`, page, numPages) },
@@ -149,6 +150,7 @@ function poolsCard({ address }, { pools, page, num_pages: numPages }) {
         { title: "All pledges", isNumber: true, cell: (pool) => pool.pledged },
         { title: "Its pledge", isNumber: true, cell: (pool) => pool.pledge ?? "–" },
         { title: "Refunded", isNumber: true, cell: (pool) => strong(pool.refunded ?? "–") },
+        { title: "Taken back", isNumber: true, cell: (pool) => strong(pool.taken_back ?? "–") },
       ],
     }),
   );

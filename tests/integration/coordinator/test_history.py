@@ -204,6 +204,30 @@ def test_a_reorganization_takes_back_jobs_and_pay(past: Past, open_index: OpenIn
     assert [job.number for job in index.history.list_jobs(account=past.honest.account)] == [1]
 
 
+def test_a_withdrawal_is_indexed_after_a_lag_and_taken_back_by_a_reorganization(
+    past: Past, open_index: OpenIndex
+) -> None:
+    net, account = past.net, past.honest.account
+    with faulty_node(net.network.rpc[0]) as node:
+        index = open_index(rpc=(node.url,), confirmations=3)
+        index_all_blocks(index.indexer)
+        snapshot = net.chain.rpc("evm_snapshot")
+        past.honest.chain.vault.withdraw(account)
+        node.fault = always(result([]), "eth_getLogs")
+        index_all_blocks(index.indexer)
+        node.fault = None
+        net.chain.rpc("evm_mine")
+        index_all_blocks(index.indexer)
+        withdrawn = index.history.sum_withdrawals(account)
+
+        assert net.chain.rpc("evm_revert", snapshot)
+        for _ in range(5):
+            net.chain.rpc("evm_mine")
+        index_all_blocks(index.indexer)
+    assert (withdrawn, index.history.sum_withdrawals(account)) == (7 * PRICE, 0)
+    assert_matches_chain(past, index.history)
+
+
 def test_the_settings_of_a_job_survive_a_new_protocol_version(open_index: OpenIndex) -> None:
     index, spec = open_index(), replace(make_spec(), version=1)
     index.database.jobs.get_or_create("job", "submitter")

@@ -19,7 +19,7 @@ from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import CoordinatorUnavailableError
 from sentinel_market.utils.version import PROTOCOL_VERSION
-from testbed.coordinator import RunningCoordinator
+from testbed.coordinator import RunningCoordinator, index_all_blocks
 from testbed.impersonation import ImpersonatingTransactor
 from testbed.jobs_on_chain import accept_job, settle
 from testbed.localnet import UNIT, LocalNet
@@ -274,6 +274,47 @@ def test_spam_neither_hides_a_funded_run_nor_adds_reads(
         assert len(read_pools) <= 2 + 3
     assert lists[3:] == [[large, small]] * 3
     assert len(read_proposals) == len(set(read_proposals))
+
+
+def test_a_pledge_that_was_taken_back_is_listed_apart_from_a_refund(parties: Parties, server: Server) -> None:
+    backer, number = parties.outsider, open_run(parties, UNIT)
+    server.running.app.state.page.pledge_cache._max_age = 0
+
+    def take_back() -> list[tuple[str | None, ...]]:
+        backer.cold_chain.pools.refund(number)
+        index_all_blocks(server.running.app.state.coordinator.indexer)
+        pools = get_json(server, f"accounts/{backer.account}/pools")["pools"]
+        return [(pool["pledge"], pool["refunded"], pool["taken_back"]) for pool in pools]
+
+    assert take_back() == [(None, None, "1.00 TEST")]
+    pledge(backer, number, UNIT // 2)
+    assert take_back() == [(None, None, "1.50 TEST")]
+    pledge(backer, number, 10 * UNIT)
+    parties.net.advance_time(POSTING_SECONDS)
+    assert take_back() == [("2.24 TEST", "2.24 TEST", "1.50 TEST")]
+    (organized,) = get_json(server, f"accounts/{parties.submitter.account}/pools")["pools"]
+    assert organized["taken_back"] is None
+
+
+def test_withdrawals_count_stake_once_it_has_left_the_vault(parties: Parties, server: Server) -> None:
+    worker, job = parties.workers[0], parties.post_job()
+    vault, page = worker.cold_chain.vault, server.running.app.state.page
+    page.account_cache._max_age = 0
+
+    def read_money() -> tuple[str, str]:
+        index_all_blocks(server.running.app.state.coordinator.indexer)
+        view = get_json(server, f"accounts/{worker.account}")
+        return view["withdrawn"], view["balance"]
+
+    job.close_round(cursor=4, roster=[job.claim(worker, 0)], last=True)
+    settle(job.id, parties.verifier, worker.account)
+    vault.withdraw(worker.account)
+    vault.unbond(worker.account, 2 * UNIT)
+    parties.net.advance_time(365 * 86_400)
+    vault.unbond(worker.account, UNIT)  # This moves the first amount to the balance.
+    assert read_money() == ("0.040 TEST", "2.00 TEST")
+    vault.withdraw(worker.account)
+    assert read_money() == ("2.04 TEST", "0.00 TEST")
 
 
 def test_a_backer_finds_an_old_pool_on_a_later_page(

@@ -241,7 +241,9 @@ def test_the_index_of_0_30_is_built_again_only_if_the_node_has_its_logs(
         with RunningCoordinator(replace(network, rpc=(node.url,)), tmp_path) as coordinator:
             index_all_blocks(coordinator.app.state.coordinator.indexer)
             assert past.job_id in [job.id for job in coordinator.app.state.coordinator.history.list_jobs()]
+            account = coordinator.app.state.page.reader.read_account(past.verifier.account)
 
+        assert account.withdrawn == ("0.00 TEST" if pruned == "nothing" else "At least 0.00 TEST")
         assert totals
         assert set(database.execute("SELECT * FROM index_totals")) == totals
         assert bool(database.execute("SELECT * FROM archived_logs").fetchall()) == (pruned == "nothing")

@@ -333,6 +333,7 @@ def test_enter_pledges_an_amount_without_a_leading_zero(browser: Browser, past: 
     browser.run("clickButton", "Take my pledge back")
     browser.run("decide", True)
     browser.run("waitForText", "0.1 TEST has returned to your wallet.")
+    visit(browser, past, f"account/{past.backer.account}", "Pool 3 Funding\tBacker\t0.00 TEST\t–\t–\t0.10 TEST")
 
 
 def test_a_pool_explains_its_refunds_throughout_and_offers_none_of_zero(browser: Browser, past: Past) -> None:

@@ -53,7 +53,11 @@ class AccountJobView:
 
 @dataclass(frozen=True, kw_only=True)
 class AccountPoolView:
-    """A pool that an account has organized or backed. `pledge` and `refunded` are its own, or None without a pledge."""
+    """A pool that an account has organized or backed. `pledge` and `refunded` are its own, or None without a pledge.
+
+    Attributes:
+        taken_back: The pledges that it has taken back before the pool was full, or None. They are not in `pledge`.
+    """
 
     number: int
     state: PoolState
@@ -61,6 +65,7 @@ class AccountPoolView:
     pledged: str
     pledge: str | None
     refunded: str | None
+    taken_back: str | None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -96,7 +101,7 @@ class AccountView:
         late_pay: Why held pay in one of `jobs` is late, by the job's number.
         balance: The amount that it can withdraw from the vault now.
         refunded: The refunds of all jobs that it has submitted.
-        withdrawn: Its earnings and refunds, less `balance`. It is an estimate, because the index has no withdrawals.
+        withdrawn: The sum of its withdrawals, with unbonded stake. It begins with "At least" if old logs are missing.
         recipient: The address to which the vault sends its withdrawals.
         wallet: Its own tokens, outside the contracts.
         stake: All its bonded stake, which includes `reserved_stake`.
@@ -165,8 +170,9 @@ def build_job_row(row: AccountJob) -> AccountJobView:
     )
 
 
-def build_pool_row(pool: Pool, pledge: Pledge, account: str) -> AccountPoolView:
-    """Return the view of an account's part in a pool."""
+def build_pool_row(pool: Pool, pledge: Pledge, account: str, *, paid_out: int) -> AccountPoolView:
+    """Return the view of an account's part in a pool. `paid_out` is all that the pool has paid to the account."""
+    taken_back = paid_out - pledge.refunded  # It is negative while the index lacks a refund.
     return AccountPoolView(
         number=pool.number,
         state=pool.state,
@@ -174,6 +180,7 @@ def build_pool_row(pool: Pool, pledge: Pledge, account: str) -> AccountPoolView:
         pledged=show_amount(pool.pledged),
         pledge=show_amount(pledge.amount) if pledge.amount else None,
         refunded=show_amount(pledge.refunded) if pledge.amount else None,
+        taken_back=show_amount(taken_back) if taken_back > 0 else None,
     )
 
 
