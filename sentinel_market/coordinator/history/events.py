@@ -84,7 +84,7 @@ def interpret_logs(
             rows += _interpret_fees(credits, coordinator)
         for row in rows:
             details = row.pop("details", None)
-            place = {"block": log.block, "transaction": log.transaction, "time": time, "job": job_id}
+            place: dict[str, Any] = {"block": log.block, "transaction": log.transaction, "time": time, "job": job_id}
             entries.append(Entry(Event(id=first_id + len(entries), **place, **row), log.block_hash, details))
     return entries
 
