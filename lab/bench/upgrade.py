@@ -146,8 +146,9 @@ class Scenario:
 
     def tune_line(self, lines: dict[str, str], name: str, steps: int) -> str:
         """Return the page's line for submitters, with a tiny model."""
-        line = lines["tune"].replace("MODEL DATA", f"tiny {write_sums(self._folder)}")
-        return f"{line} --offline --steps {steps} --out {name}"
+        join_line = lines["tune"].partition(" --network ")[2]
+        data = write_sums(self._folder)
+        return f"sentinel tune tiny {data} --network {join_line} --offline --steps {steps} --out {name}"
 
     def earn(self, lines: dict[str, str], name: str) -> Command:
         """Start the worker with the page's line, train a job, and return the worker once it has its pay."""

@@ -33,6 +33,8 @@ JobEventKind = Literal[
     "pay_granted",
 ]
 PaidRole = Literal["worker", "verifier", "coordinator", "reporter", "countersigner"]
+PayoutKind = Literal["withdrawn", "pledge_refunded"]
+"""The kinds of event for money that leaves the vault or a pool. Their `job` is the address of that contract."""
 UnreleasedPay = Literal["held", "frozen", "burnt", "returned"]
 """The kinds of event for a worker's pay that enters such a state, or leaves it with a negative amount and steps."""
 
@@ -54,7 +56,7 @@ class Event:
     transaction: str
     time: int
     job: str
-    kind: JobEventKind | PaidRole | UnreleasedPay
+    kind: JobEventKind | PaidRole | UnreleasedPay | PayoutKind
     account: str | None = None
     slot: int | None = None
     lease: int | None = None

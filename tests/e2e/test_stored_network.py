@@ -16,7 +16,7 @@ from testbed.localnet import UNIT
 from tests.e2e.test_shared_network import wait_until
 from tests.support.command_line import PASSWORD, BackgroundCommand, CommandLine
 from tests.support.shared_network import SharedNetwork, assert_no_verifier_has_crashed
-from tests.support.stored import list_archives, unpack_archive
+from tests.support.stored import list_archives, soak_later_releases, unpack_archive
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 
@@ -63,7 +63,7 @@ def assert_same_job(shown: dict[str, Any], stored: dict[str, Any]) -> None:
         assert shown[name] == stored[name], name
 
 
-@pytest.mark.parametrize("archive", list_archives("network"))
+@pytest.mark.parametrize("archive", soak_later_releases(list_archives("network")))
 def test_a_stored_network_has_all_that_it_had_and_finishes_new_jobs(
     archive: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -74,9 +74,10 @@ def test_a_stored_network_has_all_that_it_had_and_finishes_new_jobs(
         source.write_text(source.read_text().replace("/runs", str(tmp_path)))
     worker, submitter, backer = (CommandLine(tmp_path / name) for name in ("worker", "submitter", "backer"))
 
-    with run_stored_network(tmp_path, facts["time"] + 10 * DAY) as shared:
+    with run_stored_network(tmp_path, facts["time"] + 5 * DAY) as shared:
         line = shared.join_line
         assert line.partition("#")[2] == facts["join_line"].partition("#")[2]
+        assert_page_is_whole(shared.url, facts["worker"][0])
 
         for member, number, name in ((submitter, 1, "job"), (backer, 2, "pool")):
             member("job", "pull", number, f"{name}-again", "--network", line)
@@ -122,20 +123,16 @@ def test_a_stored_network_has_all_that_it_had_and_finishes_new_jobs(
         assert_no_verifier_has_crashed(shared.home)
 
 
-def test_the_page_has_the_withdrawals_that_the_index_of_0_30_lacks(tmp_path: Path) -> None:
-    facts = json.loads((unpack_archive("network-0.30.0", tmp_path) / "facts.json").read_text())
-    (worker,) = facts["worker"]
+def assert_page_is_whole(url: str, worker: dict[str, Any]) -> None:
+    """The index of 0.30 lacks the withdrawals, and its open run has an earlier protocol."""
+
+    def get_view(path: str) -> Any:
+        return httpx.get(f"{url}/api/{path}", verify=False, trust_env=False, timeout=60).json()
+
     withdrawn = int(worker["wallet"]) + int(worker["stake"]) - 100 * UNIT  # The faucet gave it the rest.
     assert withdrawn > 0
-
-    with run_stored_network(tmp_path, facts["time"] + 10 * DAY) as shared:
-
-        def is_shown() -> bool:
-            url = f"{shared.url}/api/accounts/{worker['account']}"
-            view = httpx.get(url, verify=False, trust_env=False, timeout=60).json()
-            return view.get("withdrawn") == show_amount(withdrawn)
-
-        wait_until(is_shown)
+    wait_until(lambda: get_view(f"accounts/{worker['account']}").get("withdrawn") == show_amount(withdrawn))
+    assert [(run["number"], run["state"], run["problem"]) for run in get_view("runs")] == [(1, "ended", "")]
 
 
 def count_money(status: dict[str, Any]) -> int:

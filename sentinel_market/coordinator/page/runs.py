@@ -295,9 +295,9 @@ class RunReader(ViewReader):
         ranked = earned.most_common(_MAX_WORKERS)
         return [Leader(account=account, earned=amount, steps=steps[account]) for account, amount in ranked]
 
-    @cached(LRUCache(128), key=lambda self, pool: (self, pool.number, pool.opened_block), lock=Lock())
+    @cached(LRUCache(128), key=lambda self, pool: (self, pool.number, pool.opened_block, pool.state), lock=Lock())
     def _read_opening(self, pool: Pool) -> tuple[JobSpec | None, PlanView | None, str]:
-        """Return a pool's job file, its plan, and its problem or "". They never change."""
+        """Return a pool's job file, its plan, and the problem that keeps it from training, or ""."""
         try:
             spec, proposal = self._chain.pools.read_proposal(pool)
         except ConfigError as error:
@@ -314,6 +314,8 @@ class RunReader(ViewReader):
             min_replicas=spec.min_replicas,
             settings=list_training_settings(spec),
         )
+        if pool.state == "ended" and pool.last_accepted:  # It has trained, under the rules of its time.
+            return spec, plan, ""
         if spec.version != PROTOCOL_VERSION:
             return spec, plan, f"this network no longer trains jobs of protocol version {spec.version}"
         if pool_needs_judges(spec) and not all(map(self._chain.network.slashes_in, spec.classes)):
