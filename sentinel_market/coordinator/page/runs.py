@@ -85,6 +85,7 @@ class RunReader(ViewReader):
     def read_run(self, number: int, listings: Sequence[Listing]) -> RunDetailView:
         """Return the view of the run that a pool pays for."""
         chain = self._chain
+        confirmed_block = chain.confirmed_block()  # A later read could confirm a pool that has replaced this one.
         try:
             pool = chain.pools.get_pool(number)
         except ConfigError:
@@ -105,6 +106,7 @@ class RunReader(ViewReader):
         return RunDetailView(
             summary=self._summarize_run(pool, rows),
             address=pool.account,
+            is_confirmed=pool.opened_block <= confirmed_block,
             organizer=pool.organizer,
             missing=brief_amount(pool.missing, is_needed=True),
             min_pledge=brief_amount(pool.min_pledge, is_needed=True),
@@ -295,7 +297,7 @@ class RunReader(ViewReader):
         ranked = earned.most_common(_MAX_WORKERS)
         return [Leader(account=account, earned=amount, steps=steps[account]) for account, amount in ranked]
 
-    @cached(LRUCache(128), key=lambda self, pool: (self, pool.number, pool.opened_block, pool.state), lock=Lock())
+    @cached(LRUCache(128), key=lambda self, pool: (self, _identify_opening(pool), pool.state), lock=Lock())
     def _read_opening(self, pool: Pool) -> tuple[JobSpec | None, PlanView | None, str]:
         """Return a pool's job file, its plan, and the problem that keeps it from training, or ""."""
         try:
@@ -321,6 +323,11 @@ class RunReader(ViewReader):
         if pool_needs_judges(spec) and not all(map(self._chain.network.slashes_in, spec.classes)):
             return spec, plan, "the verifier would refuse it, because this network does not slash in its compute class"
         return spec, plan, ""
+
+
+def _identify_opening(pool: Pool) -> tuple[int, int, str, str]:
+    """Return a key for a pool's opening. A reorganization can give its number and its block to another pool."""
+    return pool.number, pool.opened_block, pool.organizer, pool.terms.job_file
 
 
 def _list_jobs(pool: Pool) -> tuple[Job, ...]:

@@ -13,6 +13,7 @@ const REFUND_HELP = {
   ended: "Each backer withdraws its share of the unspent budget, and again if more pay is returned.",
 };
 const HIGH_PRICES = "At these prices, only sentinel job pledge with --allow-high-prices takes a pledge.";
+const UNCONFIRMED = "This page takes pledges once the chain has confirmed the pool's opening.";
 const UNCHECKED_PRICES = "It refuses prices that are high or cannot be compared, unless you add --allow-high-prices.";
 const IS_LOCAL = ["localhost", "127.0.0.1", "[::1]"].includes(location.hostname);
 
@@ -95,6 +96,12 @@ function walletPanel(run, session) {
   );
 }
 
+/** Return why a wallet cannot pledge to a pool that takes pledges, or null. */
+function findPledgeObstacle(run) {
+  if (hasHighPrice(run)) return HIGH_PRICES;
+  return run.is_confirmed ? null : UNCONFIRMED;
+}
+
 function backerControls(run, session) {
   const { backer } = session;
   const { amount, refunded } = backer.pledged;
@@ -102,6 +109,7 @@ function backerControls(run, session) {
   const input = element("input", { id: "amount", inputmode: "decimal", autocomplete: "off", maxlength: 80 });
   const pledgeButton = actionButton(session, "pledge", `Pledge ${run.chain.symbol}`, { isPrimary: true });
   const form = element("form", { class: "actions", "data-key": "pledge" }, label, input, pledgeButton);
+  const obstacle = findPledgeObstacle(run);
   const isFunding = run.summary.state === "funding";
   const refundLabel = isFunding ? "Take my pledge back" : "Take my refund";
   const hasClaim = backer.refundable > 0n;
@@ -113,7 +121,7 @@ function backerControls(run, session) {
       refunded > 0n && ["Refunded", backer.format(refunded)],
       hasClaim && !isFunding && ["You can take back", backer.format(backer.refundable)],
     ]),
-    takesPledges(run) && (hasHighPrice(run) ? note(HIGH_PRICES) : form),
+    takesPledges(run) && (obstacle ? note(obstacle) : form),
     element(
       "div",
       { class: "actions" },

@@ -26,7 +26,7 @@ from testbed.localnet import UNIT, LocalNet
 from testbed.small_job import DIGEST, make_listing, make_spec
 from tests.integration.coordinator.support import Parties, PostedJob, Server, wait_until
 from tests.integration.coordinator.test_page import fetch, get_json
-from tests.support.open_runs import FUNDING_SECONDS, TOKENIZER, open_pool, pledge
+from tests.support.open_runs import FUNDING_SECONDS, TOKENIZER, mining_only_on_transactions, open_pool, pledge
 
 pytestmark = pytest.mark.chain
 
@@ -232,6 +232,21 @@ def test_a_pool_that_nobody_should_fund_is_not_listed_and_says_why(parties: Part
         assert problem in get_json(server, f"runs/{number}")["summary"]["problem"]
     parties.net.advance_time(FUNDING_SECONDS + POSTING_SECONDS)
     assert list_numbers(server) == []
+
+
+def test_a_pool_that_replaces_another_in_a_reorganization_shows_its_own_plan(parties: Parties, server: Server) -> None:
+    net = parties.net
+    with mining_only_on_transactions(net.chain):
+        snapshot = net.chain.rpc("evm_snapshot")
+        open_run(parties, proposal=Proposal(title="First"))
+        # A client refuses a shorter chain, so only the first organizer and the coordinator see this block.
+        opened_block = parties.submitter.cold_chain.pools.get_pool(1).opened_block
+        assert get_json(server, "runs/1")["summary"]["plan"]["proposal"]["title"] == "First"
+
+        assert net.chain.rpc("evm_revert", snapshot)
+        open_pool(net, parties.outsider, parties.verifier, proposal=Proposal(title="Second"))
+        assert net.reader.pools.get_pool(1).opened_block == opened_block
+        assert get_json(server, "runs/1")["summary"]["plan"]["proposal"]["title"] == "Second"
 
 
 def test_an_organizer_cannot_write_into_the_pages_own_warning(parties: Parties, server: Server) -> None:

@@ -1,6 +1,7 @@
 """A backer in Chromium, with the wallet of wallet.mjs and a Hardhat node."""
 
 import secrets
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -11,13 +12,14 @@ from sentinel_market.protocol.pool import POSTING_SECONDS
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.submitter import Options
 from sentinel_market.utils.amounts import exact_amount, format_amount
+from testbed.coordinator import RunningCoordinator
 from testbed.jobs_on_chain import encode_calldata
 from testbed.localnet import UNIT
 from testbed.market import Market
 from testbed.public_chain.contracts import install_strict_token
 from tests.integration.services.test_browser import MARKUP, Browser, browser, market, share_network  # noqa: F401
 from tests.integration.submitter.test_client import Submitter, sam, sentinel  # noqa: F401
-from tests.support.open_runs import open_pool, pledge
+from tests.support.open_runs import mining_only_on_transactions, open_pool, pledge
 
 pytestmark = [pytest.mark.browser, pytest.mark.timeout(900)]
 
@@ -149,6 +151,23 @@ def test_a_backer_adds_the_chain_and_pledges_usdt_after_an_interruption(market: 
         browser.run("decide", True)
 
     browser.run("waitForText", "You have pledged 2 TEST.")
+
+
+def test_the_page_offers_a_pledge_only_once_the_opening_is_confirmed(market: Market, browser: Browser) -> None:  # noqa: F811
+    network, node, verifier = market.net.network, market.net.chain, market.verifier()
+    market.coordinator.stop()
+    market.coordinator = RunningCoordinator(replace(network, confirmations=1), market.directory / "confirming")
+    with mining_only_on_transactions(node):
+        open_pool(market.net, market.submitter, verifier)
+        backer = Backer(browser, market)
+        browser.run("addNode", hex(network.chain_id), network.rpc[0])
+        browser.run("clickButton", "Connect Test wallet")
+        browser.run("waitForText", backer.account)
+        browser.run("assertNoText", "Amount (the smallest pledge")
+        browser.run("waitForText", "takes pledges once the chain has confirmed")
+
+        node.rpc("evm_mine")
+        browser.run("waitForText", "Amount (the smallest pledge")
 
 
 @pytest.mark.soak

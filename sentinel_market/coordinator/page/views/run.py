@@ -143,6 +143,7 @@ class RunDetailView:
         missing: What the pool lacks of its target, rounded up.
         terms: Pairs of a title and a value.
         address: The pool's contract, which takes the pledges.
+        is_confirmed: Whether the pool's opening has its confirmations. Until then, another pool can get its address.
         prices: It is empty if no verifier is online, or if the pool has a `problem`.
         fee_bps: The coordinator's fee, in basis points of the pay.
         needs: What a volunteer needs and earns, as pairs of a title and a value. It is empty with a `problem`.
@@ -162,6 +163,7 @@ class RunDetailView:
 
     summary: RunSummary
     address: str
+    is_confirmed: bool
     organizer: str
     missing: str
     min_pledge: str
