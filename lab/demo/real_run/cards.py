@@ -5,8 +5,8 @@ from typing import Final
 
 from lab.demo.real_run.inputs import REPLICAS, STAGES
 
-SLOWDOWNS: Final = (1, 4, 2, 1, 4, 2)
-"""How many times as long each of the first workers computes as this CPU. Each first pipeline gets a slow worker."""
+SLOWDOWNS: Final = (4, 1, 2, 1, 4, 2)
+"""How many times as long the first worker of each slot computes as this CPU. Both pipelines start with a slow one."""
 assert len(SLOWDOWNS) == REPLICAS * STAGES
 BUSY_FILE: Final = "busy.log"
 """A file in a worker's home, with the seconds of each computation for the job on a line."""

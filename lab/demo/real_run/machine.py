@@ -18,6 +18,7 @@ from lab.attacks.trainers import FlippedActivations
 from lab.demo.real_run.cards import BUSY_FILE
 from sentinel_market.cli.main import main as run_sentinel
 from sentinel_market.estimates.hardware import Hardware
+from sentinel_market.node.machine.policy import JobPolicy
 from sentinel_market.node.process.measurement import measure_devices
 from sentinel_market.utils.settings import load_settings
 from worker.service import serve
@@ -60,6 +61,8 @@ def main() -> None:
     with (
         mock.patch("worker.service.serve", partial(serve, trainer_class=_Trainer)),
         mock.patch("sentinel_market.node.process.measurement.measure_devices", _measure_slower_devices),
+        # It asks the usual price, but it stays although the shared cores lower its hourly pay.
+        mock.patch.object(JobPolicy, "min_hourly_pay", 0),
     ):
         run_sentinel()
 

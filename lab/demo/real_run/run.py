@@ -154,9 +154,9 @@ class RealRun:
         self._network.start_verifiers()
         self._wait(lambda: people.count_listings() == _NUM_VERIFIERS, "the verifiers")
         # A worker measures its machine and its link when it joins, so the workers come one by one.
-        for name, slowdown in zip(_FIRST_WORKERS, SLOWDOWNS, strict=True):
+        for slot, name in enumerate(_FIRST_WORKERS):
             num_listings = people.count_listings()
-            self._join(name, slowdown)
+            self._join(name, SLOWDOWNS[slot], f"--slot={slot}")
             self._wait(partial(self._are_online, num_listings + 1), f"the listing of {name}")
 
         arguments = [*list_tune_arguments(self._folder), *_POOL_OPTIONS, f"--tokens={tokens}"]
@@ -233,20 +233,21 @@ class RealRun:
         self._run(backer, "model", "verify", self._folder / PIPELINES, "--chain")
         self._tell(f"{backer} pulls the model, and verifies it against the chain.")
         self._summary.job = read_job(history, self._get_names())
+        self._save()
+        self._summary.money = read_money(people, list(self._links), refund_backers(people, self._tell))
+        self._save()
         self._summary.gas_cost = read_gas_cost(self._network, history.job.terms.verifier)
         for name in self._summary.slowdowns:
             file = people.get_home(name) / BUSY_FILE
             file.touch()  # The newcomer may have come too late for a round.
             self._summary.busy_seconds[name] = sum(map(float, file.read_text().split()))
         self._save()
-        self._summary.money = read_money(people, list(self._links), refund_backers(people, self._tell))
-        self._save()
         take_screenshot(self._folder, self._summary.page_url)
 
-    def _join(self, name: str, slowdown: int) -> None:
+    def _join(self, name: str, slowdown: int, *options: str) -> None:
         line = f"{self._links[name].url}#{parse_join_line(self._people.join_line).digest}"
         command = ["lab.demo.real_run.machine", str(slowdown), "join", line, f"--name={name}", "--device=cpu", "--yes"]
-        self._network.start_stranger(name, command, num_peers=_NUM_WORKERS)
+        self._network.start_stranger(name, [*command, *options], num_peers=_NUM_WORKERS)
         self._summary.slowdowns[name] = slowdown
         self._tell(f"{name} joins, with {1 / slowdown:.0%} of this CPU's speed.")
 
