@@ -22,6 +22,7 @@ class PrunedNode:
         earliest_block: Older blocks, logs and receipts are gone.
         keeps_headers: Whether only logs and receipts are pruned. A range without matching logs then gets an answer.
         max_log_blocks: The most blocks in one request for logs.
+        max_log_addresses: The most contracts in one request for logs.
         kept_states: The number of newest blocks at which calls work.
         refusals: The methods of all refused requests.
     """
@@ -31,6 +32,7 @@ class PrunedNode:
     earliest_block: int = 1
     keeps_headers: bool = False
     max_log_blocks: int = 5
+    max_log_addresses: int = 1000
     kept_states: int = 128
     refusals: list[str] = field(default_factory=list)
 
@@ -67,6 +69,8 @@ class PrunedNode:
         first, last = int(log_filter["fromBlock"], 16), int(log_filter["toBlock"], 16)
         if last - first >= self.max_log_blocks:
             return {"error": {"code": -32600, "message": f"the range is limited to {self.max_log_blocks} blocks"}}
+        if isinstance(log_filter["address"], list) and len(log_filter["address"]) > self.max_log_addresses:
+            return {"error": {"code": -32602, "message": "exceed max addresses"}}
         if first >= self.earliest_block:
             return None
         pruned_range = log_filter | {"toBlock": hex(min(last, self.earliest_block - 1))}

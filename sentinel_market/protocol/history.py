@@ -34,7 +34,7 @@ JobEventKind = Literal[
 ]
 PaidRole = Literal["worker", "verifier", "coordinator", "reporter", "countersigner"]
 PayoutKind = Literal["withdrawn", "pledge_refunded"]
-"""The kinds of event for money that leaves the vault or a pool. Their `job` is the address of that contract."""
+"""The kinds of event for money that leaves the vault or a pool."""
 UnreleasedPay = Literal["held", "frozen", "burnt", "returned"]
 """The kinds of event for a worker's pay that enters such a state, or leaves it with a negative amount and steps."""
 
@@ -45,6 +45,7 @@ class Event:
 
     Attributes:
         id: A sequence number in chain order, from 1.
+        job: The job's id, or for a `PayoutKind`, the address of the paying contract.
         amount: The budget of a posted job, the workers' pay in a round record or a settlement, or the sum
             burnt, slashed, refunded or paid.
         steps: The steps that a worker's pay is for. For a round, the job's recorded steps so far.

@@ -20,6 +20,7 @@ from sentinel_market.network.chain.abis import load_contract
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.logs import ChainEvent, LogRange
 from sentinel_market.network.chain.rpc import PrunedError, RpcError
+from sentinel_market.network.retry import WarningLog
 from sentinel_market.network.stalls import BlockClock
 from sentinel_market.protocol.history import IndexHead
 from sentinel_market.utils.errors import ChainUnavailableError
@@ -53,6 +54,7 @@ class Indexer:
         self._caught_up_hash = ""  # The chain's head when the index last caught up.
         # A pool's address follows from the factory's nonce, so no reorganization changes the address of a number.
         self._get_refund_event = lru_cache(_MAX_POOLS)(self._load_refund_event)
+        self._warnings = WarningLog(log)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="index")
 
     async def run(self, poll_seconds: float) -> None:
@@ -132,7 +134,7 @@ class Indexer:
         if last < max(first, head.block + 1):  # The chain has changed since the step began.
             return
         try:
-            logs = self._range.fetch(self._fetch_logs, first, last)
+            logs = self._range.fetch(self._fetch_with_refunds, first, last)
         except PrunedError:
             self._skip_pruned_blocks(first, last)
             return
@@ -220,7 +222,6 @@ class Indexer:
         reader = self._chain.reader
         market = reader.get_contract("Market").events
         vault = reader.get_contract("StakeVault").events
-        newest_pools = range(1, self._chain.pools.pool_count() + 1)[-_MAX_POOLS:]
         events = [
             *(market[name] for name in JOB_LOGS),
             market.RoundClosed,
@@ -232,12 +233,25 @@ class Indexer:
             vault.Withdrawn,
             reader.get_contract("VerifierRegistry").events.VerifierRemoved,
             reader.get_contract("PoolFactory").events.PoolOpened,
-            *map(self._get_refund_event, newest_pools),
         ]
         return reader.logs.fetch(events, first_block=first, last_block=last)
 
+    def _fetch_with_refunds(self, first: int, last: int) -> list[ChainEvent]:
+        """Return `_fetch_logs` and the pools' refunds, in the order of the chain.
+
+        A node may limit the addresses in a filter. So the pools get a request of their own, which may fail.
+        """
+        logs = self._fetch_logs(first, last)
+        numbers = range(1, self._chain.pools.pool_count() + 1)[-_MAX_POOLS:]
+        if events := [self._get_refund_event(number) for number in numbers]:
+            try:
+                logs += self._chain.reader.logs.fetch(events, first_block=first, last_block=last)
+            except RpcError as error:
+                self._warnings.warn(f"The page may lack some refunds of pools: {error}")
+        return sorted(logs, key=lambda entry: (entry.block, entry.log["logIndex"]))
+
     def _load_refund_event(self, number: int) -> ContractEvent:
         """Return the event of a pool's refunds, and let the reader decode that pool's logs."""
-        address = self._chain.pools.get_pool(number).account
+        address = self._chain.pools.get_address(number)
         self._chain.reader.logs.add_contract("Pool", address)
         return load_contract("Pool", address).events.PledgeRefunded

@@ -199,6 +199,7 @@ class History:
 
     def lacks_old_withdrawals(self) -> bool:
         """Return whether the index was kept from release 0.30, which neither indexed withdrawals nor archived logs."""
+        # In any other index, the block of the first job is archived.
         first_job = select(INDEX_EVENTS.c.block).filter_by(kind="posted").order_by(INDEX_EVENTS.c.id).limit(1)
         archived = select(ARCHIVED_LOGS.c.block).filter_by(deployment=self._deployment)
         return any(not self._fetch(archived.filter_by(block=block)) for (block,) in self._fetch(first_job))

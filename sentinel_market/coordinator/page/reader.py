@@ -218,7 +218,7 @@ class ViewReader(ABC):
         return self._build_case_view(findings[number - 1], job)
 
     def _describe_withdrawals(self, address: str, *, at_least: int) -> str:
-        """Return the sum of an account's withdrawals, or a lower bound if the node had pruned some of them."""
+        """Return the sum of an account's withdrawals, or a lower bound if an index of release 0.30 lacks some."""
         withdrawn = self._history.sum_withdrawals(address)
         if self._history.lacks_old_withdrawals():
             return f"At least {show_amount(max(withdrawn, at_least))}"

@@ -92,7 +92,7 @@ class LogReader:
             indexed: The values that the events' first indexed arguments must have, such as a job's id, in hex.
         """
         # A log's first topic names its event, and a list there matches any of its items.
-        event_topics = [event.topic for event in events]
+        event_topics = sorted({event.topic for event in events})
         topics: list[Any] = [event_topics, *(f"0x{value}" for value in indexed)]
         log_filter: FilterParams = {
             "address": sorted({event.address for event in events}),

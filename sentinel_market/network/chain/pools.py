@@ -54,6 +54,10 @@ class Pools(ContractClient):
             return replace(pool, lacks_money=not self._can_pay_a_step(pool, block))
         return pool
 
+    def get_address(self, number: int) -> str:
+        """Return the address of a pool. Raises ConfigError if there is none."""
+        return self._get_contract(number).address
+
     def list_newest_pools(self, limit: int) -> list[Pool]:
         """Return up to `limit` pools, newest first."""
         return [self.get_pool(number) for number in range(self.pool_count(), 0, -1)[:limit]]

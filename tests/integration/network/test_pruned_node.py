@@ -93,6 +93,22 @@ def test_records_slashes_and_proposals_outlive_their_logs(past: Past, node: Prun
         assert own_client.market.list_records(own_client.market.get_job(past.job_id)) == expected[0]
 
 
+def test_strangers_pools_cannot_stop_the_index_on_a_node_that_limits_addresses(
+    localnet: LocalNet, node: PrunedNode, tmp_path: Path
+) -> None:
+    net = localnet.deploy()
+    verifier = net.verifier()
+    node.max_log_addresses = 5  # These are the network's own contracts.
+    for _ in range(6):
+        open_pool(net, verifier, verifier)
+    job_id = post_job(net, verifier, verifier)
+    chain = ChainClient.connect(replace(net.network, rpc=(node.url,)))
+    with closing(Database(tmp_path / "database")) as database:
+        indexer = Indexer(chain, database.engine)
+        assert any(indexer.step() for _ in range(200))
+        assert [job.id for job in History(database, chain.domain, chain.network.shared_name).list_jobs()] == [job_id]
+
+
 def test_a_second_endpoint_serves_what_the_first_has_pruned(past: Past, node: PrunedNode) -> None:
     node.prune()
     network = past.net.network
