@@ -67,9 +67,11 @@ def _describe_all(context: CommandContext, sender: str) -> str:
     wallet = context.reader.token.balance_of(sender)
     due = account.withdrawable(context.reader.head_time())
     text = (
-        f"That is {show_amount(wallet)} in the wallet and {show_amount(due)} from the vault, besides the refunds of "
-        f"ended jobs. {show_amount(account.free_stake)} of stake starts to unbond. Without stake, a worker gets no job."
+        f"That is {show_amount(wallet)} in the wallet and {show_amount(due)} that is due to you, besides the refunds "
+        "of ended jobs."
     )
+    if account.free_stake:
+        text += f" {show_amount(account.free_stake)} of stake starts to unbond. Without stake, a worker gets no job."
     if account.recipient is not None:
         text += f" Balance and stake go to the account's recipient {account.recipient} instead."
     return text

@@ -216,6 +216,6 @@ class Options(TrainOptions):
         if not re.fullmatch(MODEL_REPO_PATTERN, self.model_repo):
             yield f"--model-repo is {quote_value(self.model_repo)}; name a repository of the Hub, as in alice/my-model"
         if not self.title.strip():
-            yield '--crowdfund needs a title for its backers; add one, as in --title "An open code model"'
+            yield '--crowdfund needs a short title for its backers, as in --title "An open code model"'
         if self.listed_workers:
             yield "with --crowdfund, any worker or backer can read the data; to agree, use --allow-workers any"

@@ -172,6 +172,8 @@ class Option:
         if "enum" in schema:
             return f"one of {', '.join(map(str, schema['enum']))}"
         noun = str(schema.get("description") or _NOUNS.get(schema.get("type", ""), "any value"))
+        if "maxLength" in schema:
+            return f"{noun} of up to {schema['maxLength']:,} characters"
         if "maximum" not in schema:
             return noun
         if "minimum" not in schema:

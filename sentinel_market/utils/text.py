@@ -15,6 +15,8 @@ KEY_LIKE: Final = re.compile(r"(?:0x)?[0-9a-fA-F]{48,}")
 HIDDEN_KEY: Final = "<hidden, as it may be a private key>"
 _KEY_LIKE_BYTES: Final = re.compile(r"""\bb(['"])(?:\\.|(?!\1)[^\\]){24,}+\1""")
 """How Python writes raw bytes that may be a key, which has 32 of them."""
+_JOINERS: Final = "\u200c\u200d"
+"""Python calls these unprintable, but they are a part of ordinary Persian words and of emoji."""
 
 
 def decode_text(data: bytes) -> str:
@@ -30,7 +32,7 @@ def decode_text(data: bytes) -> str:
 
 def escape_controls(text: str) -> str:
     r"""Escape line breaks and control characters, as in ``\n`` and ``\x1b``, so that they cannot steer a terminal."""
-    return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
+    return "".join(char if char.isprintable() or char in _JOINERS else ascii(char)[1:-1] for char in text)
 
 
 def hide_keys(text: str) -> str:

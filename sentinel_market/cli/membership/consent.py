@@ -94,11 +94,12 @@ def describe_terms(
 
 
 def describe_traffic(role: ListedRole) -> str:
-    """Return the traffic of a day in a large run, and the way to limit it."""
-    return (
+    """Return the traffic of a day in a large run, and a worker's way to limit it."""
+    text = (
         f"By our calculation, a {role} in a large pretraining run has {_PRETRAINING_TRAFFIC[role]} a day. "
-        "Other jobs can keep the link busy. `--max-mbps 10` limits each direction to 108 GB a day."
+        "Other jobs can keep the link busy."
     )
+    return f"{text} `--max-mbps 10` limits each direction to 108 GB a day." if role == "worker" else text
 
 
 def _describe_pay(options: RoleOptions, hourly_price: int | None) -> str:

@@ -378,8 +378,9 @@ def _read_validation(
             report.left_out.append(str(error))
     for name in _list_unopened(other_files, opened):
         report.left_out.append(f"{name} is used for neither training nor validation")
-    for name in _list_unopened(test_files, opened):
-        report.left_out.append(f"{name} is a test split, {_UNUSED_TEST}")
+    if names := _list_unopened(test_files, opened):
+        subject = f"{names[0]} is" if len(names) == 1 else f"{names[0]} and {len(names) - 1} more are"
+        report.left_out.append(f"{subject} a test split, {_UNUSED_TEST}")
     return validation_rows
 
 

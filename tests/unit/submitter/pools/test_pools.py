@@ -63,6 +63,7 @@ def compare(quoted: Quote, listings: tuple[Listing, ...] = PRICED.online, **term
     ("options", "named"),
     [
         ({"crowdfund": "14d"}, "--title"),
+        ({"crowdfund": "14d", "title": "x" * 101}, "up to 100 characters"),
         ({"title": "Sums"}, "--crowdfund"),
         (OPEN | {"crowdfund": "two weeks"}, "two weeks"),
         (OPEN | {"crowdfund": "0d"}, "0d"),

@@ -29,3 +29,8 @@ def test_join_states_the_traffic_of_a_run_and_not_the_capacity_of_a_link() -> No
     text = describe_traffic("worker")
     assert "10 to 40 GB" in text
     assert "GB down" not in text
+
+
+def test_join_names_the_limit_only_to_a_worker_because_a_verifier_refuses_it() -> None:
+    assert "--max-mbps" in describe_traffic("worker")
+    assert "--max-mbps" not in describe_traffic("verifier")

@@ -129,6 +129,13 @@ def test_any_path_of_the_file_names_its_test_rows(spelling: str, monkeypatch: py
     assert prepared.report.validation_from == "the rows of the test split"
 
 
+def test_many_test_files_get_one_line_in_the_report() -> None:
+    for name in ("train", "test/a", "test/b", "test/c"):
+        write(f"data/{name}.jsonl", jsonl(make_rows(20, name)))
+    (line,) = run("data").report.left_out
+    assert "data/test/a.jsonl and 2 more" in line
+
+
 def test_the_report_does_not_ask_to_name_a_file_that_is_named() -> None:
     rows = make_rows(20, split="train") + make_rows(5, "dev", split="validation") + make_rows(5, "held", split="test")
     data = write("all.jsonl", jsonl(rows))
