@@ -3,6 +3,7 @@
 A sentence names an account by its full address, which the terminal shortens and the page turns into a link.
 """
 
+from collections.abc import Callable
 from typing import Final
 
 from sentinel_market.protocol.causes import Trigger
@@ -30,6 +31,7 @@ _SENTENCES: Final[dict[str, str]] = {
     "countersigner": "Verifier {account} got {amount} for its countersignature",
     "closed": "The job was closed",
     "refunded": "{amount} was refunded to the submitter",
+    "refunded_to_pool": "{amount} was returned to the pool",
     # A finding: why the verifier checked the step, and its result
     Trigger.EMA_CHECK: "The EMA check flagged worker {account}",
     Trigger.RULE: "Worker {account} broke a rule",
@@ -60,7 +62,15 @@ _AMOUNT_CLAUSES: Final = {
 """The ends of sentences whose event may move no money. For example, a slash can leave no pay to settle."""
 
 
-def describe_event(kind: str, account: str | None, *, amount: int = 0, reason: str = "", **fields: object) -> str:
+def describe_event(
+    kind: str,
+    account: str | None,
+    *,
+    amount: int = 0,
+    reason: str = "",
+    show: Callable[[int], str] = show_amount,
+    **fields: object,
+) -> str:
     """Return the sentence for one event of a job.
 
     Args:
@@ -68,13 +78,14 @@ def describe_event(kind: str, account: str | None, *, amount: int = 0, reason: s
         account: The address of the party that the event is about.
         amount: The money that the event moves, in base units. For a drop, the amount is the burnt deposit.
         reason: A verifier's own words. The words are untrusted, so the caller must escape the sentence.
+        show: Formats the amount.
         **fields: The `slot`, `steps`, `worker` or `transaction`, if the sentence names them.
     """
-    sentence = _SENTENCES[kind].format(account=account, amount=show_amount(amount), **fields)
+    sentence = _SENTENCES[kind].format(account=account, amount=show(amount), **fields)
     if reason:
         sentence += f" ({reason.rstrip('.')})"
     if amount and kind in _AMOUNT_CLAUSES:
-        sentence += _AMOUNT_CLAUSES[kind].format(amount=show_amount(amount))
+        sentence += _AMOUNT_CLAUSES[kind].format(amount=show(amount))
     return sentence + "."
 
 

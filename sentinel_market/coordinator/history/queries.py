@@ -209,6 +209,11 @@ class History:
         query = select(INDEX_TOTALS).filter_by(account=account, day=ALL_DAYS, kind="pledge_refunded")
         return {row.job: int(row.amount) for row in self._fetch(query) if row.job != ALL_JOBS}
 
+    def sum_pool_refunds_since(self, account: str, pool: str, time: int) -> int:
+        """Return what the pool with this address has paid to a backer from a time on."""
+        query = select(INDEX_EVENTS.c.amount).filter_by(job=pool, kind="pledge_refunded", account=account)
+        return sum(map(int, self._engine.fetch_column(query.where(INDEX_EVENTS.c.time >= time))))
+
     def list_account_jobs(self, account: str, *, limit: int = 20) -> list[AccountJob]:
         """Return an account's roles, steps and earnings in its newest jobs."""
         jobs = self.list_jobs(limit=limit, account=account)

@@ -7,7 +7,7 @@ so that visitors cannot slow down the reads that running jobs need.
 import math
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
 from typing import Final
 
@@ -29,6 +29,7 @@ from sentinel_market.coordinator.page.views.job import (
     JobListView,
     JobSummary,
     PayView,
+    build_amount_format,
     build_job_view,
     explain_end,
     summarize_job,
@@ -162,7 +163,11 @@ class ViewReader(ABC):
         pay = {state: PayView(amount=show_amount(amount), steps=steps) for state, (amount, steps) in totals.pay.items()}
         numbers = {row.job.id: row.job.number for row in account_jobs}
         events = history.list_account_events(address, list(numbers), limit=_MAX_ROWS)
-        event_views = describe_events(events, (), self._chain_id)
+        submitted = [row.job for row in account_jobs if "submitter" in row.roles]
+        show = build_amount_format(submitted, self._fee_bps)
+        pool = chain.reader.call(chain.pools.functions.poolOfAccount(address)) or None
+        event_views = describe_events(events, (), self._chain_id, show=show, refunds_to_pool=pool is not None)
+        block_time = chain.reader.block_time(block)
         machines = []
         for listing, expires_at in self._database.listings.find_last([address]):
             offline_since = None if expires_at > time.time() else expires_at
@@ -172,13 +177,14 @@ class ViewReader(ABC):
             is_banned=account.banned,
             is_verifier=chain.registry.is_admitted(address, block=block),
             is_owner=address == chain.registry.owner(),
-            time=chain.reader.block_time(block),
+            pool=pool,
+            time=block_time,
             earned=show_amount(totals.earned),
             pay=pay,
             late_pay={number: reason for number, reason in reasons.items() if reason},
-            balance=show_amount(account.balance),
-            refunded=show_amount(refunds),
-            withdrawn=self._describe_withdrawals(address, at_least=totals.earned + refunds - account.balance),
+            balance=show(account.withdrawable(block_time)),
+            refunded=show(refunds),
+            withdrawn=self._describe_withdrawals(address, show, at_least=totals.earned + refunds - account.balance),
             recipient=account.recipient or address,
             wallet=show_amount(chain.token.balance_of(address, block=block)),
             stake=show_amount(account.stake),
@@ -191,7 +197,7 @@ class ViewReader(ABC):
             events=[(numbers[event.job], view) for event, view in zip(events, event_views, strict=True)],
             reservations=reservations,
             jobs=[build_job_row(row) for row in account_jobs],
-            submitted=self._summarize_all(row.job for row in account_jobs if "submitter" in row.roles),
+            submitted=self._summarize_all(submitted),
             reports=[build_report_view(row) for row in cases],
             machines=machines,
             symbol=currency_symbol(),
@@ -217,12 +223,12 @@ class ViewReader(ABC):
             raise HTTPException(404, f"job {job_number} has no finding with this number")
         return self._build_case_view(findings[number - 1], job)
 
-    def _describe_withdrawals(self, address: str, *, at_least: int) -> str:
+    def _describe_withdrawals(self, address: str, show: Callable[[int], str], *, at_least: int) -> str:
         """Return the sum of an account's withdrawals, or a lower bound if an index of release 0.30 lacks some."""
         withdrawn = self._history.sum_withdrawals(address)
         if self._history.lacks_old_withdrawals():
-            return f"At least {show_amount(max(withdrawn, at_least))}"
-        return show_amount(withdrawn)
+            return f"At least {show(max(withdrawn, at_least))}"
+        return show(withdrawn)
 
     def _read_training_curve(self, job: Job) -> list[tuple[int, float]]:
         sampled = self._history.sample_rounds(job.id, limit=min(_MAX_POINTS, MAX_CURVE_UPDATES // len(job.slots)))

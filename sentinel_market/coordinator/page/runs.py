@@ -14,7 +14,7 @@ from cachetools import LRUCache, TTLCache, cached
 from fastapi import HTTPException
 
 from sentinel_market.coordinator.page.reader import ViewReader
-from sentinel_market.coordinator.page.views.account import AccountPoolsView, build_pool_row
+from sentinel_market.coordinator.page.views.account import AccountPoolsView, AccountPoolView, build_pool_row
 from sentinel_market.coordinator.page.views.job import (
     describe_coverage,
     list_terms,
@@ -39,7 +39,7 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import GENERATION_PROMPTS
-from sentinel_market.protocol.pool import Pool, describe_architecture, list_backer_limits
+from sentinel_market.protocol.pool import Pledge, Pool, describe_architecture, list_backer_limits
 from sentinel_market.protocol.verdict import is_trusted
 from sentinel_market.utils.amounts import brief_amount, show_amount
 from sentinel_market.utils.errors import ConfigError
@@ -159,8 +159,28 @@ class RunReader(ViewReader):
             pool_address, organizer = self._read_addresses(number)
             if pledge.amount or pool_address in payouts or organizer == address:
                 paid_out = payouts.get(pool_address, 0)
-                rows.append(build_pool_row(pools.get_pool(number), pledge, address, paid_out=paid_out))
+                rows.append(self._read_pool_row(pools.get_pool(number), pledge, address, paid_out=paid_out))
         return AccountPoolsView(pools=rows, page=page, num_pages=max(1, math.ceil(len(numbers) / POOLS_PER_PAGE)))
+
+    def _read_pool_row(self, pool: Pool, pledge: Pledge, address: str, *, paid_out: int) -> AccountPoolView:
+        if pool.missing and not pledge.amount:  # An unfilled pool also forgets a pledge that it refunds after expiring.
+            refund = self._history.sum_pool_refunds_since(address, pool.account, pool.closes_at)
+            pledge = Pledge(backer=address, amount=refund, refunded=refund, settled=True)
+        job = next(iter(self._summarize_all(_list_jobs(pool)[-1:])), None)
+        return build_pool_row(pool, pledge, address, job=job, paid_out=paid_out, due=self._compute_due(pool, pledge))
+
+    def _compute_due(self, pool: Pool, pledge: Pledge) -> int:
+        """Return what a pool that has ended or expired owes to a backer now, like the contract's `_bookShare`."""
+        if pool.state not in ("ended", "expired") or pledge.settled or not pledge.amount:
+            return 0
+        if pool.missing:
+            return pledge.amount
+        balance, _ = self._chain.pools.quote_successor(pool.number)
+        unsettled = [other for other in self._chain.pools.list_pledges(pool.number) if not other.settled]
+        if pledge not in unsettled:  # The backer has taken a refund between the reads.
+            return 0
+        shared = balance + sum(other.refunded for other in unsettled)
+        return shared * pledge.amount // sum(other.amount for other in unsettled) - pledge.refunded
 
     # The entries expire, because a reorganization of the chain can give a number to another pool.
     @cached(TTLCache(1024, ttl=3600), lock=Lock())

@@ -22,6 +22,7 @@ import {
   eventItem,
   keyFigures,
   jobLink,
+  note,
   notice,
   pageHead,
   runLink,
@@ -31,11 +32,12 @@ import {
 } from "./components.js";
 import { jobCell, pager } from "./jobs.js";
 import { payCard } from "./pay.js";
+import { runBadge } from "./runs.js";
 
 const MIN_DAYS = 7;
 
 export function renderAccount([account, pools]) {
-  const title = account.names[account.address] ?? "Account";
+  const title = account.names[account.address] ?? (account.pool ? "Pool's contract" : "Account");
   const badges = [
     account.machines.length > 0 &&
       badge(account.machines.some((machine) => machine.offline_since === null) ? "online" : "offline"),
@@ -43,6 +45,7 @@ export function renderAccount([account, pools]) {
     account.is_verifier && badge("verifier"),
     account.is_owner && badge("owner"),
   ];
+  const isUnbonding = account.unbonding_ends_at > account.time;
   const workedJobs = account.jobs.filter(({ roles }) => roles.some((role) => role !== "submitter"));
   const main = [
     earningsCard(account),
@@ -70,11 +73,14 @@ export function renderAccount([account, pools]) {
         "bad",
         account.is_banned && "This account was slashed, and cannot claim slots. It can withdraw its remaining funds.",
       ),
+      account.pool && notice("accent", ["This contract holds the pledges of ", runLink(account.pool), "."]),
+      pools?.pools.filter((pool) => pool.due).map(refundNotice),
       Object.entries(account.late_pay).map(([job, reason]) => notice("warn", [jobLink(job), `. ${reason}`])),
       keyFigures(
         ["Total earnings", account.earned, "Released pay, rewards and fees"],
-        ["Withdrawable", account.balance, "Earnings and refunds"],
+        ["Withdrawable", account.balance, "Earnings, its jobs' refunds and unbonded stake"],
         ["Stake", account.stake, `${account.reserved_stake} reserved for jobs`],
+        ...(isUnbonding ? [["Unbonding", account.unbonding, `Until ${formatTime(account.unbonding_ends_at)}`]] : []),
         ["Slashed stake", account.slashed, "For a proven false step"],
         ["Burnt deposits", account.burnt_deposits, "For a faulty step, or a drop before any work"],
       ),
@@ -87,6 +93,14 @@ export function renderAccount([account, pools]) {
     ],
   };
 }
+
+const refundNotice = ({ number, due }) =>
+  notice("accent", [
+    runLink(number),
+    ` owes this account a refund of ${due}. To get it, run `,
+    element("code", {}, `sentinel job refund ${number}`),
+    ", or see the pool's page.",
+  ]);
 
 function earningsCard({ daily_earnings: days, symbol }) {
   const firstPaid = days.findIndex(([, amount]) => amount > 0);
@@ -111,7 +125,7 @@ const moneyCard = (account) =>
     descriptionList([
       ["Earnings", account.earned],
       ["Refunds of its jobs", account.refunded],
-      ["Withdrawn", account.withdrawn],
+      ["Withdrawn", twoLines(account.withdrawn, "Includes unbonded stake")],
       ["Withdrawals go to", account.recipient === account.address ? "Its own wallet" : accountLink(account.recipient)],
       ["In its wallet", strong(account.wallet)],
     ]),
@@ -137,6 +151,7 @@ const submittedCard = ({ submitted }) =>
 function poolsCard({ address }, { pools, page, num_pages: numPages }) {
   const isBacker = (pool) => pool.pledge || pool.taken_back;
   const roles = (pool) => [pool.is_organizer && "organizer", isBacker(pool) && "backer"].filter(Boolean).join(", ");
+  const refundCell = (pool) => [strong(pool.refunded ?? "–"), pool.due && note(`${pool.due} is due`)];
   const hint = "Pledges and refunds go through the wallet. In an old pool, a pledge that was taken back may be missing.";
   return card(
     "Open runs",
@@ -145,11 +160,11 @@ function poolsCard({ address }, { pools, page, num_pages: numPages }) {
       key: (pool) => pool.number,
       whenEmpty: `This account has no part in the pools on page ${page} of ${numPages}.`,
       columns: [
-        { title: "Pool", cell: (pool) => [strong(runLink(pool.number)), " ", badge(pool.state)] },
+        { title: "Pool", cell: (pool) => [strong(runLink(pool.number)), " ", runBadge(pool)] },
         { title: "Role", cell: (pool) => capitalize(roles(pool)) },
-        { title: "All pledges", isNumber: true, cell: (pool) => pool.pledged },
+        { title: "Pool's total", isNumber: true, cell: (pool) => pool.pledged },
         { title: "Its pledge", isNumber: true, cell: (pool) => pool.pledge ?? "–" },
-        { title: "Refunded", isNumber: true, cell: (pool) => strong(pool.refunded ?? "–") },
+        { title: "Refunded", isNumber: true, cell: refundCell },
         { title: "Taken back", isNumber: true, cell: (pool) => strong(pool.taken_back ?? "–") },
       ],
     }),

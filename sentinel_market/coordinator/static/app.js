@@ -19,7 +19,11 @@ const TIMEOUT_MS = 15000;
 const JOIN_PATH = `/api/join?origin=${encodeURIComponent(location.origin)}`;
 const ROUTES = [
   // A join line opens the market too.
-  { pattern: /^(#\/?|#[0-9a-f]{32})?$/, paths: () => ["/api/market", JOIN_PATH, "/api/runs"], render: renderMarket },
+  {
+    pattern: /^(#\/?|#\/install|#[0-9a-f]{32})?$/,
+    paths: () => ["/api/market", JOIN_PATH, "/api/runs"],
+    render: renderMarket,
+  },
   { pattern: /^#\/run\/([1-9]\d{0,14})$/, paths: (pool) => [`/api/runs/${pool}`, JOIN_PATH], render: renderRun },
   { pattern: /^#\/jobs(?:\/([1-9]\d{0,8}))?$/, paths: (page = 1) => [`/api/jobs?page=${page}`], render: renderJobs },
   {
@@ -156,6 +160,7 @@ async function navigate() {
   await refresh(view);
   if (view !== activeView) return;
   if (place) restorePlace(place);
+  else if (id === "#/install") document.getElementById("install")?.scrollIntoView();
   else if (part) document.getElementById("worker")?.scrollIntoView({ block: "nearest" });
   while (view === activeView && !(route.isReadOnce && view.responses)) {
     await new Promise((resolve) => setTimeout(resolve, POLL_MS));

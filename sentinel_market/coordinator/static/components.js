@@ -57,7 +57,7 @@ export const transactionLink = ({ hash, url }) =>
 export const caseLink = (id, text = `Case ${id.slice(0, 8)}`) => element("a", { href: `#/case/${id}` }, text);
 export const jobLink = (number, text = `Job ${number}`) => element("a", { href: `#/job/${number}` }, text);
 export const runLink = (pool, text = `Pool ${pool}`) => element("a", { href: `#/run/${pool}` }, text);
-export const installLink = () => element("a", { href: "#/" }, "install the client");
+export const installLink = () => element("a", { href: "#/install" }, "install the client");
 export const jobTitle = (job) => (job.name ? `Job ${job.number} · ${job.name}` : `Job ${job.number}`);
 
 export function card(title, { hint, action }, ...children) {

@@ -101,10 +101,11 @@ function throughputFigure({ tokens_per_second: rate }) {
   return ["Throughput", `${formatCompact(rate)} tokens/s`, "Over the last rounds"];
 }
 
-function moneyFigure({ summary, is_refunded: isRefunded, money_left: moneyLeft }) {
-  const earlierRefunds = !isRefunded && summary.refunded ? ` and ${summary.refunded} refunded` : "";
+function moneyFigure({ summary, pool, is_refunded: isRefunded, money_left: moneyLeft }) {
+  const refunded = pool ? "returned to the pool" : "refunded";
+  const earlierRefunds = !isRefunded && summary.refunded ? ` and ${summary.refunded} ${refunded}` : "";
   const detail = `${summary.spent} spent${earlierRefunds} of ${summary.budget}`;
-  return [isRefunded ? "Refunded" : "In escrow", moneyLeft, detail];
+  return [isRefunded ? capitalize(refunded) : "In escrow", moneyLeft, detail];
 }
 
 export function timeFigure(job) {

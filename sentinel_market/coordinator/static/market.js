@@ -55,8 +55,8 @@ function introduction(market) {
       { class: "points" },
       bulletPoint("The budget is held in escrow,", "and the remainder is refunded."),
       bulletPoint(
-        "The verifier runs the EMA check on each update,",
-        "and replays outliers and random updates bit for bit.",
+        "The verifier replays every update bit for bit.",
+        "A job can choose sampling instead, which replays random updates and the outliers of the EMA check.",
       ),
       bulletPoint(
         "Fraud is slashed.",
@@ -89,7 +89,7 @@ function joinCard(market, commands, { role = "earn" }) {
     { action: tabs("role", labels, role) },
     element(
       "ol",
-      { class: "commands" },
+      { id: "install", class: "commands" },
       commandItem("Install the client", install, INSTALL_HELP),
       commandItem(ROLES[role].action, commands[role], ROLES[role].help),
     ),
@@ -213,7 +213,7 @@ function risksCard(market) {
         "Workers trust the admitted verifiers.",
         `A report signed by ${signers} slashes half of a worker's stake in a job, even if faulty hardware was the cause. A timeout burns the slot's deposit only before its first recorded step.`,
       ),
-      bulletPoint("Random replays can miss a backdoor.", "Replaying every step rules that out, for twice the compute."),
+      bulletPoint("Sampled audits can miss a backdoor.", "The default rules that out, for twice the compute."),
     ),
   );
 }

@@ -10,12 +10,15 @@ const STATES = {
   burnt: "An update did not arrive, as after a crash, or could not be confirmed.",
   returned: "A slash or the network's owner gave it back to the submitter.",
 };
+const HINT =
+  "A worker's pay is held until its pay period has passed. By default, the verifier replays every update of the " +
+  "period. In a job with sampled audits, it replays a random one.";
 const TONES = { success: "good", settling: "warn", tainted: "warn", unfinished: "warn" };
 
 export const payCard = (title, pay) =>
   card(
     title,
-    { hint: "A worker's pay is held until a random update of its pay period has passed its replay." },
+    { hint: HINT },
     table(Object.keys(STATES), {
       key: (state) => state,
       columns: [

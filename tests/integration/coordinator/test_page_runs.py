@@ -14,7 +14,13 @@ from sentinel_market.network.chain.pools import Pools
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.messages import GenerationMessage
-from sentinel_market.protocol.pool import POSTING_SECONDS, Proposal, WorkerEstimate, list_backer_limits
+from sentinel_market.protocol.pool import (
+    MAX_CONTINUING_SECONDS,
+    POSTING_SECONDS,
+    Proposal,
+    WorkerEstimate,
+    list_backer_limits,
+)
 from sentinel_market.protocol.settlement import Outcome
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import CoordinatorUnavailableError
@@ -311,6 +317,65 @@ def test_a_pledge_that_was_taken_back_is_listed_apart_from_a_refund(parties: Par
     assert organized["taken_back"] is None
 
 
+def read_pool_row(server: Server, account: str) -> dict[str, Any]:
+    server.running.app.state.page.pledge_cache._max_age = 0
+    index_all_blocks(server.running.app.state.coordinator.indexer)
+    (row,) = get_json(server, f"accounts/{account}/pools")["pools"]
+    return row
+
+
+def test_an_expired_pool_owes_a_pledge_and_then_shows_it_as_refunded(parties: Parties, server: Server) -> None:
+    backer, number = parties.outsider, open_run(parties, UNIT // 2)
+
+    def read_amounts() -> list[str | None]:
+        row = read_pool_row(server, backer.account)
+        return [row[name] for name in ("pledge", "due", "refunded", "taken_back")]
+
+    backer.cold_chain.pools.refund(number)
+    pledge(backer, number, UNIT)
+    assert read_amounts() == ["1.00 TEST", None, "0.00 TEST", "0.50 TEST"]
+    parties.net.advance_time(FUNDING_SECONDS)
+    assert read_amounts() == ["1.00 TEST", "1.00 TEST", "0.00 TEST", "0.50 TEST"]
+    backer.cold_chain.pools.refund(number)
+    assert read_amounts() == ["1.00 TEST", None, "1.00 TEST", "0.50 TEST"]
+
+
+def test_a_jobs_rest_returns_to_its_pool_and_is_due_to_each_backer(parties: Parties, server: Server) -> None:
+    number, second = open_run(parties, UNIT), parties.net.party()
+    pledge(second, number, 10 * UNIT)
+    job = PostedJob(parties, parties.submitter.cold_chain.pools.post_job(number), SPEC)
+    job.accept()
+    job.close_round(cursor=7, roster=[job.claim(parties.workers[0], 0)], last=True)
+    assert read_pool_row(server, second.account)["due"] is None  # The organizer can still continue the run.
+
+    parties.net.advance_time(MAX_CONTINUING_SECONDS)
+    for backer in (parties.outsider, second):
+        due = read_pool_row(server, backer.account)["due"]
+        assert due == show_amount(backer.cold_chain.pools.refund(number))
+        assert read_pool_row(server, backer.account)["due"] is None
+
+    run = get_json(server, f"runs/{number}")
+    assert read_pool_row(server, second.account)["job"] == run["summary"]["job"]
+    sentence = f"{run['job']['money_left']} was returned to the pool."
+    assert sentence in [event["text"] for event in run["job"]["events"]]
+    contract = get_json(server, f"accounts/{run['address']}")
+    assert contract["pool"] == number
+    assert sentence in [event["text"] for _, event in contract["events"]]
+
+
+def test_the_search_names_its_matches_and_takes_curly_quotes_and_numbers(parties: Parties, server: Server) -> None:
+    for title in ("Bob's 1B", "2048", "Bob\u2019s tales"):
+        open_run(parties, proposal=Proposal(title=title))
+    parties.post_job()
+
+    def search(query: str) -> list[tuple[str, str]]:
+        return [(match["kind"], match["id"]) for match in get_json(server, f"search?query={query}")["matches"]]
+
+    assert search("Bob\u2019s") == search("bob's") == [("run", "3"), ("run", "1")]
+    assert search("1") == [("job", "1")]
+    assert {"kind": "run", "id": "2", "name": "2048"} in get_json(server, "search?query=2048")["matches"]
+
+
 def test_withdrawals_count_stake_once_it_has_left_the_vault(parties: Parties, server: Server) -> None:
     worker, job = parties.workers[0], parties.post_job()
     vault, page = worker.cold_chain.vault, server.running.app.state.page
@@ -325,7 +390,9 @@ def test_withdrawals_count_stake_once_it_has_left_the_vault(parties: Parties, se
     settle(job.id, parties.verifier, worker.account)
     vault.withdraw(worker.account)
     vault.unbond(worker.account, 2 * UNIT)
+    assert read_money() == ("0.040 TEST", "0.00 TEST")
     parties.net.advance_time(365 * 86_400)
+    assert read_money() == ("0.040 TEST", "2.00 TEST")
     vault.unbond(worker.account, UNIT)  # This moves the first amount to the balance.
     assert read_money() == ("0.040 TEST", "2.00 TEST")
     vault.withdraw(worker.account)

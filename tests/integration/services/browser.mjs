@@ -124,6 +124,12 @@ const actions = {
     assert.ok(bottom < SCREENS.desktop.height, `"${text}" ends at ${bottom}`);
   },
 
+  /** Wait until the page has scrolled an element to the top half of the screen. */
+  async waitForScrollTo(selector) {
+    const isNearTop = (wanted) => document.querySelector(wanted)?.getBoundingClientRect().top < innerHeight / 2;
+    await page.waitForFunction(isNearTop, selector);
+  },
+
   /** Click a worker in the grid, and wait until its metrics are on the screen. */
   async chooseWorker(id, chart) {
     await page.locator(`a.worker[data-key="${id}"]`).click();

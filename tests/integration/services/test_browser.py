@@ -271,7 +271,7 @@ def test_all_views_follow_a_live_network(
     browser.run("waitForText", "attic-rig", "Online", "0.40 TEST", "CPU")
     browser.run("checkLayout", "account", 1)
 
-    browser.run("search", "99")
+    browser.run("search", "job 99")
     browser.run("waitForText", "There is no job with this number.")
     browser.run("search", "2")
     browser.run("waitForText", "The loss curve appears with the first round")

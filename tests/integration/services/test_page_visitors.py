@@ -242,14 +242,14 @@ def test_each_party_finds_its_money(browser: Browser, past: Past) -> None:
         browser.run("assertNoText", "has not taken part")
 
     row = "1.607 TEST\t0.564 TEST\t0.000 TEST\t1.043 TEST"
-    visit_account(parties.submitter, row, "Refunds of its jobs\n1.04 TEST", "1.04 TEST was refunded to the submitter")
+    visit_account(parties.submitter, row, "Refunds of its jobs\n1.043 TEST", "1.043 TEST was refunded")
     browser.run("checkLayout", "account-submitter")
     visit_account(parties.workers[0], "Withdrawn\n0.040 TEST", "Its own wallet", "10000.04 TEST", "0.040 TEST burnt")
     browser.run("checkLayout", "account-worker", 1)
     visit_account(parties.workers[1], "0.080 TEST returned", "returned 0.080 TEST of its pay")
     visit_account(parties.verifier, "Verifier, reporter", f"Case {past.case_id[:8]}", "Withdrawn\n0.00 TEST")
     visit_account(parties.judge, f"Case {past.case_id[:8]}", "This account", "for its countersignature")
-    visit_account(parties.outsider, "Pool 1 Ended\tOrganizer\t2.20 TEST", "Pool 3 Funding\tOrganizer")
+    visit_account(parties.outsider, "Pool 1 Finished\tOrganizer\t2.20 TEST", "Pool 3 Funding\tOrganizer")
     visit_account(past.backer, "Pool 2 Full\tBacker\t2.20 TEST\t2.20 TEST\t0.00 TEST")
     browser.run("assertNoText", "Pool 3")
 
@@ -289,17 +289,26 @@ def test_the_search_takes_what_the_product_prints(browser: Browser, past: Past) 
         (past.job.id, "job/1"),
         ("job 2", "job/2"),
         ("Finding 1-1", "case/1-1"),
+        ("Job 1 · commands", "job/1"),
+        (f"{past.shared.url}/#/{case}", case),
+        ("2", "job/2"),
     ):
         browser.run("search", query)
         browser.run("waitForHash", f"#/{path}")
 
     browser.run("search", "a small model")
-    browser.run("waitForText", "Pool 3\nPool 2\nPool 1")
+    browser.run("waitForText", "Pool 3 · A small model\nPool 2 · A small model\nPool 1 · A small model")
     browser.run("checkLayout", "search")
     browser.run("search", "commands")
-    browser.run("waitForText", "Job 2\nJob 1")
+    browser.run("waitForText", "Job 2 · commands\nJob 1 · commands")
     browser.run("search", "100% & <more>")
     browser.run("waitForText", "100% & <more>", "Nothing has this id or name")
+
+
+def test_the_install_link_leads_to_the_install_line(browser: Browser, past: Past) -> None:
+    visit(browser, past, f"run/{FUNDING_POOL}", "Back this run")
+    browser.run("clickLink", "install the client")
+    browser.run("waitForScrollTo", "#install")
 
 
 def test_the_keyboard_and_the_back_button_keep_the_focus_and_the_position(browser: Browser, past: Past) -> None:
@@ -349,9 +358,12 @@ def test_a_pool_explains_its_refunds_throughout_and_offers_none_of_zero(browser:
     # Backers share a donation too, at once if it buys no step of a successor.
     net.chain.fund(net.network, gas=[], amounts={net.reader.pools.get_pool(ENDED_POOL).account: UNIT // 20})
     browser.run("waitForText", "You can take back\n0.05 TEST")
+    visit(browser, past, f"account/{past.backer.account}", "0.050 TEST is due", f"sentinel job refund {ENDED_POOL}")
+    browser.run("checkLayout", "account-refund-due")
+    visit(browser, past, f"run/{ENDED_POOL}", "You can take back\n0.05 TEST")
     browser.run("checkLayout", "run-refund")
     browser.run("clickButton", "Take my refund")
     browser.run("decide", True)
     browser.run("waitForText", "0.05 TEST has returned to your wallet.")
-    visit(browser, past, f"account/{past.backer.account}", "Pool 1 Ended\tBacker\t2.20 TEST\t2.20 TEST\t0.050 TEST")
+    visit(browser, past, f"account/{past.backer.account}", "Pool 1 Finished\tBacker\t2.20 TEST\t2.20 TEST\t0.050 TEST")
     browser.run("checkLayout", "account-backer")

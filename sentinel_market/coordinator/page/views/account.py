@@ -56,15 +56,19 @@ class AccountPoolView:
     """A pool that an account has organized or backed. `pledge` and `refunded` are its own, or None without a pledge.
 
     Attributes:
-        taken_back: The pledges that it has taken back before the pool was full, or None. They are not in `pledge`.
+        job: The run's newest job, as in `RunSummary`.
+        due: The refund that it can take now that the pool has ended or expired, or None.
+        taken_back: The pledges that it has taken back during the funding, or None. They are not in `pledge`.
     """
 
     number: int
     state: PoolState
+    job: JobSummary | None
     is_organizer: bool
     pledged: str
     pledge: str | None
     refunded: str | None
+    due: str | None
     taken_back: str | None
 
 
@@ -96,10 +100,11 @@ class AccountView:
     Attributes:
         is_verifier: Whether the account is an admitted verifier.
         is_owner: Whether it admits and removes the verifiers.
+        pool: The number of the pool whose contract has this address, or None.
         time: The time of the block that was read.
         pay: Its held, released, frozen, burnt and returned pay as a worker. Only released pay counts as `earned`.
         late_pay: Why held pay in one of `jobs` is late, by the job's number.
-        balance: The amount that it can withdraw from the vault now.
+        balance: The amount that it can withdraw from the vault now, with the stake that has finished unbonding.
         refunded: The refunds of all jobs that it has submitted.
         withdrawn: The sum of its withdrawals, with unbonded stake. It begins with "At least" if old logs are missing.
         recipient: The address to which the vault sends its withdrawals.
@@ -120,6 +125,7 @@ class AccountView:
     is_banned: bool
     is_verifier: bool
     is_owner: bool
+    pool: int | None
     time: int
     earned: str
     pay: dict[str, PayView]
@@ -170,16 +176,20 @@ def build_job_row(row: AccountJob) -> AccountJobView:
     )
 
 
-def build_pool_row(pool: Pool, pledge: Pledge, account: str, *, paid_out: int) -> AccountPoolView:
+def build_pool_row(
+    pool: Pool, pledge: Pledge, account: str, *, job: JobSummary | None, paid_out: int, due: int
+) -> AccountPoolView:
     """Return the view of an account's part in a pool. `paid_out` is all that the pool has paid to the account."""
     taken_back = paid_out - pledge.refunded  # It is negative while the index lacks a refund.
     return AccountPoolView(
         number=pool.number,
         state=pool.state,
+        job=job,
         is_organizer=pool.organizer == account,
         pledged=show_amount(pool.pledged),
         pledge=show_amount(pledge.amount) if pledge.amount else None,
         refunded=show_amount(pledge.refunded) if pledge.amount else None,
+        due=show_amount(due) if due > 0 else None,
         taken_back=show_amount(taken_back) if taken_back > 0 else None,
     )
 

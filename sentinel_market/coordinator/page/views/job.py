@@ -241,10 +241,21 @@ def explain_end(job: Job, statuses: Sequence[Status]) -> str:
     return " ".join(["The job was not accepted.", *refusals])
 
 
+def _show_books(job: Job, fee_bps: int) -> list[str]:
+    """Return a job's budget, and its parts that are spent, refunded and in escrow."""
+    cost = job.spent(fee_bps)
+    return show_sum(cost, job.refund, job.budget - cost - job.refund)
+
+
+def build_amount_format(jobs: Sequence[Job], fee_bps: int) -> Callable[[int], str]:
+    """Return a `show_amount` that gives these jobs' refunds the digits of their rows, which must add up."""
+    refunds = {job.refund: _show_books(job, fee_bps)[2] for job in jobs if job.refund}
+    return lambda amount: refunds.get(amount) or show_amount(amount)
+
+
 def summarize_job(job: Job, spec: JobSpec | None, wait: Wait, *, verdict: Verdict, fee_bps: int) -> JobSummary:
     """Return the row of a job in a list."""
-    cost = job.spent(fee_bps)
-    budget, spent, refunded, in_escrow = show_sum(cost, job.refund, job.budget - cost - job.refund)
+    budget, spent, refunded, in_escrow = _show_books(job, fee_bps)
     return JobSummary(
         number=job.number,
         name="" if spec is None else spec.name,
@@ -296,6 +307,7 @@ def build_job_view(
         account = progress.accounts[worker]
         steps = progress.read_totals(account).steps
         inspected = build_worker_view(job, explained, progress.accusations, worker=worker, account=account, steps=steps)
+    show = build_amount_format([job], fee_bps)
     return JobDetailView(
         summary=summary,
         submitter=job.submitter,
@@ -339,7 +351,7 @@ def build_job_view(
         replayed_steps=progress.audits.replayed_steps if progress.audits else None,
         rounds=[] if spec is None else list_rounds(spec, explained, progress.accusations, progress.audits),
         marks=list_marks(spec, explained, progress.accusations),
-        events=describe_events(progress.events, explained, chain_id),
+        events=describe_events(progress.events, explained, chain_id, show=show, refunds_to_pool=pool is not None),
         pull_command=f"sentinel job pull {job.number} {summary.name.replace(' ', '-') or 'my-model'}",
         names=progress.names,
         findings=[_summarize_accusation(accusation, spec) for accusation in progress.accusations],

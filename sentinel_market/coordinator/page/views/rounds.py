@@ -3,7 +3,7 @@
 Audits come from signed proofs, and flags from the rounds' messages. Only a message whose record is on chain counts.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final, Literal
@@ -141,7 +141,14 @@ def measure_throughput(spec: JobSpec, rounds: Sequence[Round]) -> tuple[list[tup
     return [(steps, round(tokens / seconds, 2)) for steps, tokens, seconds in spans], mean
 
 
-def describe_events(events: Sequence[Event], rounds: Sequence[ExplainedRound], chain_id: int) -> list[EventView]:
+def describe_events(
+    events: Sequence[Event],
+    rounds: Sequence[ExplainedRound],
+    chain_id: int,
+    *,
+    show: Callable[[int], str],
+    refunds_to_pool: bool,
+) -> list[EventView]:
     """Return the event log, newest first like `events`. A drop has the verifier's reason while its round is recent."""
     reasons = collect_drops(explained.message for explained in rounds if explained.message)
     views = []
@@ -150,8 +157,9 @@ def describe_events(events: Sequence[Event], rounds: Sequence[ExplainedRound], c
             continue
         lease = LeaseId(event.slot or 0, event.lease or 0)
         reason = reasons[lease].describe() if event.kind == "dropped" and lease in reasons else ""
+        kind = "refunded_to_pool" if event.kind == "refunded" and refunds_to_pool else event.kind
         text = describe_event(
-            event.kind, event.account, amount=event.amount, reason=reason, slot=event.slot, steps=event.steps
+            kind, event.account, amount=event.amount, reason=reason, show=show, slot=event.slot, steps=event.steps
         )
         transaction = build_transaction_view(event.transaction, chain_id)
         views.append(
