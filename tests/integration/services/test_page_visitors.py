@@ -254,6 +254,18 @@ def test_each_party_finds_its_money(browser: Browser, past: Past) -> None:
     browser.run("assertNoText", "Pool 3")
 
 
+def test_unbonding_stake_is_a_key_figure(browser: Browser, past: Past) -> None:
+    worker = past.parties.net.party(UNIT)
+    worker.cold_chain.vault.unbond(worker.account, UNIT)
+    visit(browser, past, f"account/{worker.account}", "Unbonding\n1.00 TEST\nUntil", "Withdrawable\n0.00 TEST")
+    browser.run("checkLayout", "account-unbonding")
+
+
+def test_a_pools_contract_leads_to_its_run(browser: Browser, past: Past) -> None:
+    browser.run("search", past.parties.net.reader.pools.get_pool(FULL_POOL).account)
+    browser.run("waitForText", f"This contract holds the pledges of Pool {FULL_POOL}.")
+
+
 def test_an_account_is_shown_while_its_pools_cannot_be_loaded(browser: Browser, past: Past) -> None:
     browser.run("failRequests", "/pools")
     visit(browser, past, f"account/{past.parties.outsider.account}", "In its wallet", "pools of this account cannot be")
