@@ -61,7 +61,7 @@ def test_the_money_must_add_up_to_the_base_unit(change: dict[str, int]) -> None:
 def test_a_fast_card_counts_for_more_in_the_share_in_use() -> None:
     slowdowns = {f"worker-{number}": slowdown for number, slowdown in enumerate(SLOWDOWNS)}
     assert compute_share_in_use(dict.fromkeys(slowdowns, 30), slowdowns, 60) == pytest.approx(0.5)
-    fast, slow = (compute_share_in_use({name: 60}, slowdowns, 60) for name in ("worker-0", "worker-1"))
+    slow, fast = (compute_share_in_use({name: 60}, slowdowns, 60) for name in ("worker-0", "worker-1"))
     assert fast == pytest.approx(4 * slow)
 
 
