@@ -165,7 +165,7 @@ class ViewReader(ABC):
         events = history.list_account_events(address, list(numbers), limit=_MAX_ROWS)
         submitted = [row.job for row in account_jobs if "submitter" in row.roles]
         show = build_amount_format(submitted, self._fee_bps)
-        pool = chain.reader.call(chain.pools.functions.poolOfAccount(address)) or None
+        pool = chain.pools.find_number(address)
         event_views = describe_events(events, (), self._chain_id, show=show, refunds_to_pool=pool is not None)
         block_time = chain.reader.block_time(block)
         machines = []

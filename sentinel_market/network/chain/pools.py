@@ -62,13 +62,17 @@ class Pools(ContractClient):
         """Return up to `limit` pools, newest first."""
         return [self.get_pool(number) for number in range(self.pool_count(), 0, -1)[:limit]]
 
+    def find_number(self, address: str) -> int | None:
+        """Return the number of the pool that has this address, or None."""
+        return int(self._reader.call(self.functions.poolOfAccount(address))) or None
+
     def is_pool(self, address: str) -> bool:
         """Return whether an address is that of a pool."""
-        return bool(self._reader.call(self.functions.poolOfAccount(address)))
+        return self.find_number(address) is not None
 
     def find_pool_number(self, job: Job) -> int | None:
         """Like `find_pool`, but return only the number, which needs a single call."""
-        return int(self._reader.call(self.functions.poolOfAccount(job.submitter))) or None
+        return self.find_number(job.submitter)
 
     def find_pool(self, job: Job) -> Pool | None:
         """Return the pool that has paid for a job, or None if an ordinary account has paid."""
