@@ -16,8 +16,9 @@ from sentinel_market.cli.tune import continue_job, tune
 from sentinel_market.engine.config.fields import OPTIMIZER, option
 from sentinel_market.engine.config.spec import TrainingSection
 from sentinel_market.submitter import Options
+from sentinel_market.train.keywords import check_arguments
 from sentinel_market.train.options import TrainOptions
-from sentinel_market.train.validation import get_options
+from sentinel_market.train.validation import OptionsError, get_options
 from sentinel_market.utils.errors import ConfigError
 
 ADDRESS = "0x" + "1" * 40
@@ -181,6 +182,23 @@ def test_a_repeated_flag_keeps_all_its_items() -> None:
     assert parse("--metric", "contains start=,") == {"metrics": ("contains start=,",)}
     assert parse("--trainable-tokens", "none") == {"trainable_tokens": ()}
     assert parse() == {}
+
+
+@pytest.mark.parametrize(
+    ("wrong", "others"),
+    [
+        ({"title": "x" * 101}, {"crowdfund": "14d"}),
+        ({"crowdfund": 14.5}, {"title": "A model"}),
+        ({"save_steps": -1}, {"save_total_limit": 2}),
+    ],
+)
+def test_a_refused_value_is_not_also_reported_as_missing(wrong, others) -> None:
+    options_class = TrainOptions if "save_steps" in wrong else Options
+    with pytest.raises(OptionsError) as command:
+        collect_values(wrong | others, None, options_class, is_new_run=True)
+    with pytest.raises(OptionsError) as call:
+        check_arguments("model", wrong | others, options_class, is_new_run=True)
+    assert [problem.split()[0] for problem in command.value.problems + call.value.problems] == [*wrong, *wrong]
 
 
 def test_a_second_verifier_is_refused() -> None:
