@@ -10,13 +10,10 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Final
 
-from web3.contract.contract import ContractEvent
-
 from sentinel_market.coordinator.database.engine import DatabaseEngine
 from sentinel_market.coordinator.history.archive import LogArchive
 from sentinel_market.coordinator.history.events import JOB_LOGS, PAYOUT_LOGS, interpret_logs
 from sentinel_market.coordinator.history.store import IndexStore
-from sentinel_market.network.chain.abis import load_contract
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.logs import ChainEvent, LogRange
 from sentinel_market.network.chain.rpc import PrunedError, RpcError
@@ -53,7 +50,7 @@ class Indexer:
         self._earliest_block = chain.network.deployed_block  # It rises if the node has pruned blocks that we lack.
         self._caught_up_hash = ""  # The chain's head when the index last caught up.
         # A pool's address follows from the factory's nonce, so no reorganization changes the address of a number.
-        self._get_refund_event = lru_cache(_MAX_POOLS)(self._load_refund_event)
+        self._get_refund_event = lru_cache(_MAX_POOLS)(chain.pools.load_refund_event)
         self._warnings = WarningLog(log)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="index")
 
@@ -249,9 +246,3 @@ class Indexer:
             except RpcError as error:
                 self._warnings.warn(f"The page may lack some refunds of pools: {error}")
         return sorted(logs, key=lambda entry: (entry.block, entry.log["logIndex"]))
-
-    def _load_refund_event(self, number: int) -> ContractEvent:
-        """Return the event of a pool's refunds, and let the reader decode that pool's logs."""
-        address = self._chain.pools.get_address(number)
-        self._chain.reader.logs.add_contract("Pool", address)
-        return load_contract("Pool", address).events.PledgeRefunded

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from web3.contract.contract import Contract, ContractFunction
+from web3.contract.contract import Contract, ContractEvent, ContractFunction
 
 from sentinel_market.network.chain.abis import ZERO_ADDRESS, bind_in_range, encode_call, load_contract
 from sentinel_market.network.chain.contract import ContractClient
@@ -54,9 +54,11 @@ class Pools(ContractClient):
             return replace(pool, lacks_money=not self._can_pay_a_step(pool, block))
         return pool
 
-    def get_address(self, number: int) -> str:
-        """Return the address of a pool. Raises ConfigError if there is none."""
-        return self._get_contract(number).address
+    def load_refund_event(self, number: int) -> ContractEvent:
+        """Return the event of a pool's refunds, and let the reader decode that pool's logs. Raises ConfigError."""
+        contract = self._get_contract(number)
+        self._reader.logs.add_contract("Pool", contract.address)
+        return contract.events.PledgeRefunded
 
     def list_newest_pools(self, limit: int) -> list[Pool]:
         """Return up to `limit` pools, newest first."""
