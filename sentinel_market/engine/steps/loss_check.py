@@ -1,7 +1,7 @@
 """The check of the loss after local steps, with which `merge.merge_round` leaves out harmful updates.
 
-A false pseudo-gradient can have an honest norm and still ruin the model. So the loss must not rise by more than
-`LOSS_FENCE` in a round. Within a compute class, the loss has the same bits on every machine.
+A false pseudo-gradient can have an honest norm and still ruin the model. So the loss of a sample must not rise by
+more than `LOSS_FENCE` in a round. Within a compute class, the loss has the same bits on every machine.
 """
 
 import math
@@ -21,7 +21,7 @@ from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.utils.blobs import digest_blob
 
 LOSS_FENCE: Final = 0.02
-"""The loss may rise by this many nats in a round, before any update is left out."""
+"""The mean rise of the sample's two halves may be this many nats, before any update is left out."""
 
 ReadRow = Callable[[int], tuple[Tensor, Tensor]]
 """Returns the tokens and the targets of an update's row: int32, shape [T] each."""
