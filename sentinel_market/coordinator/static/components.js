@@ -28,8 +28,17 @@ export const note = (...children) => element("p", { class: "note" }, children);
 export const paragraph = (...children) => element("p", {}, children);
 export const emptyState = (...children) => element("p", { class: "empty" }, children);
 export const strong = (...children) => element("strong", {}, children);
-export const notice = (tone, text) => text && element("p", { class: `notice ${tone}`, "data-key": "notice" }, text);
 export const twoLines = (first, second) => element("div", {}, element("div", {}, first), second && note(second));
+
+/** Return the parts of a text that the terminal shows too. Its commands stand between backticks. */
+const markCommands = (text) =>
+  text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? element("code", {}, part) : part));
+
+/** Return a coloured box with a text or with elements, unless the content is empty. */
+export function notice(tone, content) {
+  const children = typeof content === "string" ? markCommands(content) : content;
+  return content && element("p", { class: `notice ${tone}`, "data-key": "notice" }, children);
+}
 
 let names = {};
 /** Set the names that owners have chosen, by address, for the view that is rendered next. */

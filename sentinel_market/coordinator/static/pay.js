@@ -38,7 +38,7 @@ export function payNotices(job) {
   const unruled = `No judge has ruled on ${plural(job.unruled_reports, "report")} yet. A slash needs a ruling.`;
   return [
     verdictNotice(job),
-    notice("warn", job.doubts.join(" ")),
+    job.doubts.map((doubt) => notice("warn", doubt)),
     notice("warn", job.deadline_warning),
     notice("warn", job.late_pay),
     job.unruled_reports > 0 && notice("warn", unruled),

@@ -436,7 +436,9 @@ def test_a_tainted_job_names_its_false_update_and_the_last_checkpoint_before_it(
 
     browser.run("open", f"{market.coordinator.url}/#/job/1")
     browser.run("waitForText", "Tainted", "is finished but tainted", "is the one after step 12", "was frozen")
+    browser.run("waitForText", "sentinel job pull 1 FOLDER --record 2")
     browser.run("assertNoText", "a success")
+    browser.run("assertNoText", "`sentinel")  # The terminal's marks become code.
     line = market.net.network.join_line(market.coordinator.url)
     browser.run("copy", "trusted checkpoint", f"sentinel job pull 1 test --network {line} --record 2")
     browser.run("checkLayout", "job-tainted", 1)
