@@ -45,8 +45,8 @@ With `ROUNDS`, a record is overdue after 33 s. A request to a frozen coordinator
 """
 DATA: Final = Path(__file__).parents[2] / "examples" / "commands" / "train.jsonl"
 TRAINING: Final = (
-    f"--steps {STEPS} --batch-size 4 --microbatch-size 2 --learning-rate 0.0003 --bits 8 --audit sample "
-    "--eval-sequences 2 --eval-steps 20"
+    f"--steps {STEPS} --batch-size 4 --microbatch-size 2 --learning-rate 0.0003 --bits 8 --eval-sequences 2 "
+    "--eval-steps 20"
 )
 """At the default learning rate, rounds of one small step fail the loss check, and the job ends as damaged."""
 ROUNDS: Final = "--round-seconds 10 --step-seconds 8 --timeout-seconds 15 --checkpoint-steps 24"
@@ -84,7 +84,7 @@ class DisturbedJob:
         self._tune = ["tune", "tiny", DATA, "--offline", "--yes", *TRAINING.split(), "--stages", self.shape.stages]
         self._tune += ["--replicas", self.shape.replicas, "--local-steps", 1]  # So no fault can shorten a round.
         self._tune += ["--activation-bits", 8] if self.shape.stages > 1 else []
-        options = [*ROUNDS.split(), "--key=submitter", f"--name={name}", "--out", self.result]
+        options = [*ROUNDS.split(), "--audit=sample", "--key=submitter", f"--name={name}", "--out", self.result]
         for flag, names in (("--verifier", [self.shape.verifier]), ("--allow-workers", self.shape.workers)):
             options += [flag, ",".join(network.accounts[name] for name in names)]
         self._limit_uploads("900kbit")  # A step's update then takes two seconds, so the job outlasts its faults.
