@@ -171,9 +171,8 @@ def collect_values(
         from_file = {name: value for name, value in from_file.items() if name not in LENGTH_OPTIONS}
     values = from_file | typed
     # A key of the file might resolve a contradiction once it is mended.
-    refuse(
-        problems + find_mistakes([*stored, *given], values, options_class, is_new_run=is_new_run and not file_problems)
-    )
+    is_new_run &= not file_problems
+    refuse(problems + find_mistakes(values, options_class, refused=given.keys() - typed.keys(), is_new_run=is_new_run))
     return values
 
 

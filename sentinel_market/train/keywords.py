@@ -60,19 +60,19 @@ def keyword_errors(options_class: type = TrainOptions) -> Iterator[None]:
 
 
 def find_mistakes(
-    given: Collection[str], valid: Mapping[str, Any], options_class: type, *, is_new_run: bool
+    valid: Mapping[str, Any], options_class: type, *, refused: Collection[str], is_new_run: bool
 ) -> list[str]:
     """Return a sentence for each mistake that `sift_values` misses, and that needs neither model nor data.
 
     Args:
-        given: The names of the user's options.
         valid: The options that `sift_values` has accepted.
+        refused: The names that it has refused.
         is_new_run: Whether no other values are inherited, so that contradictions can be found too.
     """
     contradictions = _try(options_class, **valid) if is_new_run else []
-    # A refused option is absent from `valid`, but the user must not be told to add it.
-    refused = [item.flag for name, item in get_options(options_class).items() if name in given and name not in valid]
-    problems = [sentence for sentence in contradictions if not any(flag in sentence for flag in refused)]
+    # A refused option seems to be missing. So a sentence that names it may be false, and waits until it is mended.
+    flags = [item.flag for name, item in get_options(options_class).items() if name in refused]
+    problems = [sentence for sentence in contradictions if not any(flag in sentence for flag in flags)]
     templates = {}
     for name in ("prompt", "completion"):
         if valid.get(name):
@@ -103,7 +103,7 @@ def check_arguments(
 ) -> None:
     """Raise one ConfigError for all that is wrong with a call's model and keywords. See `find_mistakes`."""
     valid, problems = sift_values(options_class, values, names)
-    problems += find_mistakes(values, valid, options_class, is_new_run=is_new_run)
+    problems += find_mistakes(valid, options_class, refused=values.keys() - valid.keys(), is_new_run=is_new_run)
     with keyword_errors(options_class):
         refuse(_try(require_model_name, model) + problems)
 

@@ -201,6 +201,14 @@ def test_a_refused_value_is_not_also_reported_as_missing(wrong, others) -> None:
     assert [problem.split()[0] for problem in command.value.problems + call.value.problems] == [*wrong, *wrong]
 
 
+def test_a_refused_or_overridden_value_hides_no_other_contradiction(tmp_path: Path) -> None:
+    config = tmp_path / "job.toml"
+    config.write_text("epochs = 3\n")
+    with pytest.raises(OptionsError) as raised:
+        collect_values({"tokens": 1000, "steps": 10, "save_steps": -1}, config, TrainOptions, is_new_run=True)
+    assert [problem.split()[0] for problem in raised.value.problems] == ["save_steps", "--tokens"]
+
+
 def test_a_second_verifier_is_refused() -> None:
     with pytest.raises(ConfigError, match="it must be one address"):
         parse("--verifier", ADDRESS, "--verifier", "0x" + "2" * 40)
