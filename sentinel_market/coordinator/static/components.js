@@ -30,13 +30,13 @@ export const emptyState = (...children) => element("p", { class: "empty" }, chil
 export const strong = (...children) => element("strong", {}, children);
 export const twoLines = (first, second) => element("div", {}, element("div", {}, first), second && note(second));
 
-/** Return the parts of a text that the terminal shows too. Its commands stand between backticks. */
+/** Return the parts of a text, with a code element for each `command`. */
 const markCommands = (text) =>
   text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? element("code", {}, part) : part));
 
 /** Return a coloured box with a text or with elements, unless the content is empty. */
 export function notice(tone, content) {
-  const children = typeof content === "string" ? markCommands(content) : content;
+  const children = [content].flat().map((part) => (typeof part === "string" ? markCommands(part) : part));
   return content && element("p", { class: `notice ${tone}`, "data-key": "notice" }, children);
 }
 
