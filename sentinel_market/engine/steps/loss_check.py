@@ -21,7 +21,7 @@ from sentinel_market.engine.values.tensors import NonFiniteError
 from sentinel_market.utils.blobs import digest_blob
 
 LOSS_FENCE: Final = 0.02
-"""The mean rise of the sample's two halves may be this many nats, before any update is left out."""
+"""The rise that `make_loss_check` measures may be this many nats, before any update is left out."""
 
 ReadRow = Callable[[int], tuple[Tensor, Tensor]]
 """Returns the tokens and the targets of an update's row: int32, shape [T] each."""

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.usefixtures("toy_model")
 def _only_tensors_are_checked(monkeypatch):
     observe = UpdateCheck.observe
     monkeypatch.setattr(UpdateCheck, "observe", lambda *args: replace(observe(*args), outlier=None))
-    monkeypatch.setattr("sentinel_market.engine.steps.loss_check.LOSS_FENCE", float("inf"))
+    monkeypatch.setattr("sentinel_market.engine.steps.merge.LOSS_FENCE", float("inf"))
 
 
 def find_sampler(job):
