@@ -147,7 +147,7 @@ def test_a_crash_beside_a_full_disk_is_no_reason_to_end_the_job(
 @pytest.mark.usefixtures("toy_model")
 def test_a_verifier_does_not_go_on_in_memory_after_a_failed_write(start_job: StartJob) -> None:
     job = start_job(audit="all")
-    job.verifier.stages[0].run_microbatches = Mock(side_effect=DiskError("it is full"))
+    job.verifier.stages[0].run_microbatches = Mock(side_effect=[DiskError("it is full"), AssertionError("again")])
     with pytest.raises(DiskError):
         job.train()
 
