@@ -53,6 +53,13 @@ def test_a_compiled_kernel_has_the_known_digest(caplog: pytest.LogCaptureFixture
     assert "more slowly" not in caplog.text
 
 
+@pytest.mark.compiler
+@pytest.mark.usefixtures("compiled")
+def test_the_compiler_keeps_the_addition_that_makes_a_zero_positive() -> None:
+    fused = torch.compile(lambda x: x.neg().add_(0.0), fullgraph=True, options=fusion.INDUCTOR_OPTIONS)
+    assert same_bits(fused(torch.zeros(5)), torch.zeros(5))
+
+
 @pytest.mark.soak
 @pytest.mark.compiler
 @pytest.mark.timeout(1500)
