@@ -31,7 +31,9 @@ def test_the_restarted_verifier_replays_the_update_again_and_refuses_it(tmp_path
         network.start_program(VERIFIER, [*program, "verifier", VERIFIER, *flags])
         network.start_worker("faulty", program=(*program, "worker"))
         network.wait_until_listed()
-        options = Options(steps=STEPS, local_steps=4, batch_size=2, eval_sequences=1, round_seconds=20)
+        options = Options(
+            steps=STEPS, local_steps=4, batch_size=2, eval_sequences=1, round_seconds=20, allowed_workers="any"
+        )
         quote = client.quote(tiny_model(), chat_rows(40), options)
         job = client.post(quote)
         job_id, market = job.history().job.id, network.reader.market
