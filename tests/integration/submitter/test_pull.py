@@ -175,7 +175,7 @@ def test_the_unaudited_steps_of_a_refuted_worker_are_named(market: Market, base:
 
 
 @pytest.mark.soak
-@pytest.mark.usefixtures("full_first_round")
+@pytest.mark.usefixtures("full_first_round", "reports_glitches")
 def test_the_case_of_a_cheat_is_replayed_and_its_result_needs_no_history(
     market: Market, base: ModelSection, tmp_path: Path
 ) -> None:
