@@ -1,7 +1,7 @@
 // The chart of one metric of the EMA check with its thresholds, which a worker and a case both show.
 
 import { chart } from "./chart.js";
-import { capitalize, formatFigure, formatScientific } from "./format.js";
+import { capitalize, formatFigure } from "./format.js";
 
 const METRIC_NAMES = new Map([
   ["l1", "L1 distance to the EMA"],
@@ -28,7 +28,7 @@ export const tensorName = ({ stage, tensor }) => `Stage ${stage}, ${tensor.repla
 export function emaChart(ema, height) {
   const scale = ema.is_logarithm ? Math.LOG10E : 1;
   const column = (points, index) => points.map((point) => [point[0], point[index] && scale * point[index]]);
-  const format = (value) => (ema.is_logarithm ? formatScientific(10 ** value) : formatFigure(value));
+  const format = (value) => formatFigure(ema.is_logarithm ? 10 ** value : value);
   // A gradient may shrink a thousandfold, so the lower threshold of a size would flatten the curve.
   const mayBeCut = ema.is_logarithm;
   return chart(`${tensorName(ema)}: ${metricName(ema)}`, {

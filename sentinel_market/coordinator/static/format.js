@@ -14,12 +14,10 @@ export const toPlainText = (text) =>
     .replace(/(\p{M}{4})\p{M}+/gu, "$1")
     .replace(/\n\s*\n/g, "\n\n");
 
-export const formatScientific = (value) =>
-  value.toLocaleString("en", { maximumSignificantDigits: 3, notation: "scientific" }).toLowerCase();
-
 export function formatFigure(value) {
   const isExtreme = value !== 0 && (Math.abs(value) < 1e-4 || Math.abs(value) >= 1e6);
-  return isExtreme ? formatScientific(value) : value.toLocaleString("en", { maximumSignificantDigits: 3 });
+  const notation = isExtreme ? "scientific" : "standard";
+  return value.toLocaleString("en", { maximumSignificantDigits: 3, notation }).replace("E", "e");
 }
 
 /** Return a value with a decimal prefix, such as `31.5 TFLOP/s`. */

@@ -138,6 +138,10 @@ const actions = {
     await page.waitForFunction(() => document.getElementById("worker").getBoundingClientRect().top < innerHeight);
   },
 
+  async hoverChart(name) {
+    await page.getByRole("img", { name }).first().hover();
+  },
+
   async search(query) {
     await page.getByRole("searchbox").fill(query);
     await page.keyboard.press("Enter");

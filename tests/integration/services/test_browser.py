@@ -328,11 +328,12 @@ def test_a_job_of_one_worker_shows_a_stall_a_drop_and_its_success(market: Market
 
 
 def make_check(worker: LeaseId, stages: int, cursor: int, *, strikes: int) -> WorkerCheck:
-    """Return a worker's cosines in a round. With a strike, that of its activation is far below its threshold."""
+    """Return a worker's metrics in a round. With a strike, that of its activation is far below its threshold."""
     curves = []
     for tensor in ("activation", "input_gradient"):
         value = -900_000 if strikes and tensor == "activation" else 900_000 - 9000 * ((worker.slot + cursor) % 7)
-        fields = {"metric": "input_cosine", "is_logarithm": False, "points": ((cursor, value, 600_000, 1_200_000),)}
+        metric, is_logarithm = ("input_cosine", False) if tensor == "activation" else ("l1", True)
+        fields = {"metric": metric, "is_logarithm": is_logarithm, "points": ((cursor, value, 600_000, 1_200_000),)}
         curves.append(EmaHistory(stage=worker.slot % stages, tensor=tensor, **fields))
     return WorkerCheck(worker=worker, strikes=strikes, curves=tuple(curves))
 
@@ -415,6 +416,9 @@ def test_a_job_opens_on_its_workers_with_their_states_strikes_and_metrics(
     browser.run("assertNoText", "It had")  # The view has no count for this worker, so the page names none.
     browser.run("chooseWorker", "13-1", f"Stage {13 % stages}, activation")
     browser.run("waitForText", "slot 13. It had 1 strike")
+    browser.run("hoverChart", "input gradient")
+    browser.run("waitForText", "Upper threshold: 3.32")  # Its logarithm is 1.2.
+    browser.run("assertNoText", "3.32e0")
     if local_steps > 1:
         browser.run("waitForText", "134 steps", "computing", "waiting")
     browser.run("assertNoProblems")
