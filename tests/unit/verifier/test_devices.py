@@ -36,6 +36,20 @@ def test_each_device_takes_another_period(start_job: StartJob) -> None:
     assert read_pay(job, THIRD) == StepTotals(held=2)
 
 
+@pytest.mark.usefixtures("toy_model")
+def test_a_replay_releases_no_period_that_another_device_still_replays(start_job: StartJob) -> None:
+    job = start_job(**EACH_ROUND, num_spare_devices=1)
+    hold_replays(job)
+    job.train_round(lies={SECOND: NUDGE})
+    slower_replay = job.verifier.replays.waiting.pop()
+    finish_one_replay(job)
+    assert (read_pay(job, FIRST), read_pay(job, SECOND)) == (StepTotals(released=2), StepTotals(held=2))
+
+    job.verifier.replays.waiting.append(slower_replay)
+    finish_one_replay(job)
+    assert read_pay(job, SECOND) == StepTotals(frozen=2)
+
+
 def test_a_job_takes_as_many_devices_as_the_hosts_memory_holds(lora: ModelSection) -> None:
     def inspect(count: int, **figures: int) -> Inspection:
         spec = make_job_spec(lora, replicas=2, local_steps=2)
