@@ -36,6 +36,12 @@ PIPELINES = Scenario(
 """Its cheats make a move in most rounds."""
 FEW_REPLAYS = replace(PIPELINES, jobs=(replace(PIPELINES.jobs[0], num_audits=0, rounds=6),), kill_rate=0.2)
 """Its pay periods are long, so they seldom replay a struck replica that the verifier has forgotten."""
+ONLY_CHEATS = Scenario(
+    jobs=(replace(PIPELINES.jobs[0], replicas=2, rounds=2, num_cheats=4),),
+    coalition=("one in four",) * 4,
+    move_rate=0.1,
+)
+"""Its job is so short that one lost round can leave a stage untrained."""
 FALSE_UPDATES = Scenario(
     jobs=(JobPlan(replicas=1, stages=2, local_steps=2, rounds=8, num_audits=8, num_cheats=1, round_ticks=3),),
     coalition=("false updates after true tensors",) * 3,
@@ -364,6 +370,8 @@ def test_it_finds_a_planted_fault(plant: Callable[[pytest.MonkeyPatch], None], m
         scenario = PROVEN
     if plant is let_a_strike_lapse_at_a_restart:
         scenario = FEW_REPLAYS
+    if plant is call_every_model_trained:
+        scenario = ONLY_CHEATS
     results = (simulate(seed, scenario, audit="sample") for seed in range(NUM_SEEDS))
     violations = (violation for result in results for violation in result.violations)
     assert any(ALL_FAULTS[plant] in violation for violation in violations)
