@@ -33,7 +33,8 @@ INDUCTOR_OPTIONS: Final[dict[str, Any]] = {
     # The operations stay as they are written.
     "pattern_matcher": False,
     "shape_padding": False,
-    "joint_graph_constant_folding": False,  # It removes `+ 0.0`, which turns -0 into +0.
+    # Folding would remove the `+ 0.0` with which the kernels turn -0 into +0.
+    "joint_graph_constant_folding": False,
     # A value with several uses is stored. By default, each use would compute the series of `exp` again.
     "realize_reads_threshold": 1,
     # One binary serves every number of threads, and no pool of compiler processes stays alive after compiling.

@@ -328,7 +328,7 @@ def test_a_job_of_one_worker_shows_a_stall_a_drop_and_its_success(market: Market
 
 
 def make_check(worker: LeaseId, stages: int, cursor: int, *, strikes: int) -> WorkerCheck:
-    """Return a worker's metrics in a round. With a strike, that of its activation is far below its threshold."""
+    """Return a worker's metrics in a round. With a strike, its activation's cosine is far below the threshold."""
     curves = []
     for tensor in ("activation", "input_gradient"):
         value = -900_000 if strikes and tensor == "activation" else 900_000 - 9000 * ((worker.slot + cursor) % 7)
@@ -417,8 +417,8 @@ def test_a_job_opens_on_its_workers_with_their_states_strikes_and_metrics(
     browser.run("chooseWorker", "13-1", f"Stage {13 % stages}, activation")
     browser.run("waitForText", "slot 13. It had 1 strike")
     browser.run("hoverChart", "input gradient")
-    browser.run("waitForText", "Upper threshold: 3.32")  # Its logarithm is 1.2.
-    browser.run("assertNoText", "3.32e0")
+    browser.run("waitForText", "Upper threshold: 3.32")  # `make_check` gives its natural logarithm, 1.2.
+    browser.run("assertNoText", "3.32e0")  # The wait above would also match this text.
     if local_steps > 1:
         browser.run("waitForText", "134 steps", "computing", "waiting")
     browser.run("assertNoProblems")

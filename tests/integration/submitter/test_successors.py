@@ -233,7 +233,7 @@ def test_a_run_that_loses_its_verifier_finishes_with_another(organizer: Submitte
     market.wait_for_steps(job.id, 8)
     saved = next(record for record in market.records(job.id) if record.total_steps >= 8)
     market.wait_until(lambda: organizer.client.coordinator.has_blob(job.id, saved.checkpoint))
-    # If most of the pay stays held, the successor takes only a checkpoint whose validation loss is known.
+    # Without its verifier, the job may end as unreleased. The successor then needs a validated checkpoint.
     market.wait_until(lambda: organizer.client.job(1).history().report.best_steps)
     verifier.stop()
     other = market.start_verifier(spare).party.account

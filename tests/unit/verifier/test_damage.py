@@ -175,7 +175,8 @@ def test_a_too_high_rate_ends_the_job_as_damaged_and_its_workers_are_paid(tmp_pa
 def test_damage_that_is_found_after_the_last_record_reaches_the_chain_before_the_last_pass(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, restarts: bool
 ) -> None:
-    monkeypatch.setattr("verifier.audits.merges.MIN_MERGED_PERCENT", 0)  # An untrained job gets the same mark.
+    # An untrained job also sets `payroll.damaged`, which would hide a missing report of the damage.
+    monkeypatch.setattr("verifier.audits.merges.MIN_MERGED_PERCENT", 0)
     job = start_pretraining(tmp_path, steps=12, **TOO_HIGH_RATE)
     job.train_round()
     job.train_round()

@@ -41,7 +41,7 @@ def test_a_replay_releases_no_period_that_another_device_still_replays(start_job
     job = start_job(**EACH_ROUND, num_spare_devices=1)
     hold_replays(job)
     job.train_round(lies={SECOND: NUDGE})
-    slower_replay = job.verifier.replays.waiting.pop()
+    slower_replay = job.verifier.replays.waiting.pop()  # It is the replay of `SECOND`.
     finish_one_replay(job)
     assert (read_pay(job, FIRST), read_pay(job, SECOND)) == (StepTotals(released=2), StepTotals(held=2))
 

@@ -41,7 +41,7 @@ ONLY_CHEATS = Scenario(
     coalition=("one in four",) * 4,
     move_rate=0.1,
 )
-"""Its job is so short that one lost round can leave a stage untrained."""
+"""All four workers cheat, and the job is so short that one lost round can leave a stage untrained."""
 FALSE_UPDATES = Scenario(
     jobs=(JobPlan(replicas=1, stages=2, local_steps=2, rounds=8, num_audits=8, num_cheats=1, round_ticks=3),),
     coalition=("false updates after true tensors",) * 3,
@@ -296,7 +296,7 @@ def call_every_model_trained(patch: pytest.MonkeyPatch) -> None:
 
 
 PIPELINE_FAULTS = {
-    call_every_model_trained: "has an untrained stage",
+    call_every_model_trained: "has an untrained stage",  # It runs in `ONLY_CHEATS`.
     blame_the_last_differing_digests: "has frozen or returned pay",
     replay_the_last_stage_alone: UNJUSTIFIED,
     release_forfeited_steps: "is no burn",
