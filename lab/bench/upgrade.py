@@ -84,7 +84,10 @@ def make_next_release(folder: Path, head: str) -> None:
     """Copy this checkout as a release that is not compatible, and add a revision after `head` to its database."""
     for package in ("sentinel_detector", "sentinel_market", "worker", "verifier"):
         shutil.copytree(ROOT / package, folder / package)
-    (folder / "node_modules").symlink_to(ROOT / "node_modules")
+    # This link leads the copy to the checkout's Anvil, which the namespaces cannot download.
+    manifest = folder / "sentinel_market/network/testnet/npm/package.json"
+    manifest.unlink()
+    manifest.symlink_to(ROOT / "package.json")
     major, minor, _ = Version(__version__).release
     changes = {__version__: f"{major}.{minor + 1}.0"}
     for name, number in (("PROTOCOL", PROTOCOL_VERSION), ("NUMERICS", NUMERICS_VERSION)):
