@@ -296,7 +296,7 @@ def call_every_model_trained(patch: pytest.MonkeyPatch) -> None:
 
 
 PIPELINE_FAULTS = {
-    call_every_model_trained: "has an untrained stage",  # It runs in `ONLY_CHEATS`.
+    call_every_model_trained: "has an untrained stage",
     blame_the_last_differing_digests: "has frozen or returned pay",
     replay_the_last_stage_alone: UNJUSTIFIED,
     release_forfeited_steps: "is no burn",
@@ -356,6 +356,14 @@ PROVEN_FAULTS = {
     let_a_barred_account_return: "pays the barred account",
 }
 ALL_FAULTS = FAULTS | PIPELINE_FAULTS | NEIGHBOUR_FAULTS | PROVEN_FAULTS
+SCENARIOS = {
+    **dict.fromkeys(PIPELINE_FAULTS, PIPELINES),
+    **dict.fromkeys(NEIGHBOUR_FAULTS, FALSE_UPDATES),
+    **dict.fromkeys(PROVEN_FAULTS, PROVEN),
+    let_a_strike_lapse_at_a_restart: FEW_REPLAYS,
+    call_every_model_trained: ONLY_CHEATS,
+}
+"""The scenario in which each fault is planted. For the other faults, each seed draws one."""
 
 
 @pytest.mark.soak
@@ -363,15 +371,6 @@ ALL_FAULTS = FAULTS | PIPELINE_FAULTS | NEIGHBOUR_FAULTS | PROVEN_FAULTS
 @pytest.mark.parametrize("plant", ALL_FAULTS, ids=lambda plant: plant.__name__)
 def test_it_finds_a_planted_fault(plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
-    scenario = PIPELINES if plant in PIPELINE_FAULTS else None
-    if plant in NEIGHBOUR_FAULTS:
-        scenario = FALSE_UPDATES
-    if plant in PROVEN_FAULTS:
-        scenario = PROVEN
-    if plant is let_a_strike_lapse_at_a_restart:
-        scenario = FEW_REPLAYS
-    if plant is call_every_model_trained:
-        scenario = ONLY_CHEATS
-    results = (simulate(seed, scenario, audit="sample") for seed in range(NUM_SEEDS))
+    results = (simulate(seed, SCENARIOS.get(plant), audit="sample") for seed in range(NUM_SEEDS))
     violations = (violation for result in results for violation in result.violations)
     assert any(ALL_FAULTS[plant] in violation for violation in violations)
